@@ -22,6 +22,7 @@ from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.link_pair import Neighbours
 from reknit.worker.links.listener import Listener
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.ring import early_stop, reduction
 from reknit.worker.ring.majority_vote import Wrong
 from reknit.worker.ring.recovery_decision import Decision
@@ -70,7 +71,15 @@ class Engine:
         self.listener = (
             None
             if context.alone
-            else Listener(context.job, context.worker, context.secret, context.host, self._arrived, lanes=context.lanes)
+            else Listener(
+                context.job,
+                context.worker,
+                context.secret,
+                context.host,
+                self._arrived,
+                lanes=context.lanes,
+                tls=MutualTls.of(context),
+            )
         )
         self._files = FileServer(context) if context.data_dir and not context.alone else None
         self._transport = transport or Tcp()

@@ -27,6 +27,7 @@ from reknit.core.events import Member
 from reknit.core.settings.child_process_env import WorkerContext
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.peer_server import SideServer
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
 
 from .disk_cache import DiskCache, digest_of_text
@@ -149,7 +150,9 @@ class Peers:
     def _dial(self, member: Member) -> socket.socket:
         here = self._context
         greeting = Hello(here.job, _PURPOSE, _ANY_WORLD, here.worker, here.incarnation, member.worker)
-        return peer_connection.dial(member, greeting, here.secret, given_up=lambda: False, made=lambda _sock: None)
+        return peer_connection.dial(
+            member, greeting, here.secret, given_up=lambda: False, made=lambda _sock: None, tls=MutualTls.of(here)
+        )
 
     def _hang_up(self, member: Member) -> None:
         sock = self._sockets().pop(member.address, None)

@@ -22,6 +22,7 @@ from typing import Any
 from reknit.core import log, msgpack_codec
 from reknit.core.errors import WireError
 from reknit.core.events import Member
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.ring import hash_chain
 from reknit.worker.ring.pieces import Shape
@@ -233,7 +234,12 @@ class Candidate:
         shared, context = self._shared, self._shared.context
         greeting = Hello(context.job, "feed", generation, shared.worker, shared.incarnation, feeder.worker)
         with peer_connection.dial(
-            feeder, greeting, context.secret, given_up=lambda: not self._running, made=self._made
+            feeder,
+            greeting,
+            context.secret,
+            given_up=lambda: not self._running,
+            made=self._made,
+            tls=MutualTls.of(context),
         ) as sock:
             with self._cv:
                 if not self._member(feeder):

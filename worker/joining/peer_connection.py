@@ -19,6 +19,8 @@ from reknit.core.errors import ReknitError, WireError
 from reknit.core.events import Member
 from reknit.worker.links import peer_authentication
 from reknit.worker.links.connect import connect, ready
+from reknit.worker.links.encrypted_socket import EncryptedSocket
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
 
 SILENCE = 5.0
@@ -48,6 +50,7 @@ def dial(
     *,
     given_up: Callable[[], bool],  # looked at while connecting; True ends it
     made: Callable[[socket.socket], object],  # gets the socket at once, so that another thread can shut it down
+    tls: MutualTls | None = None,
 ) -> socket.socket:
     """Connect to a peer's listener and prove who we are.
 
@@ -65,6 +68,10 @@ def dial(
     try:
         still_wanted()
         sock.settimeout(SILENCE)
+        if tls is not None:
+            sock = tls.dial(sock, sock)
+            made(sock)
+            still_wanted()
         peer_authentication.dial(sock, greeting, secret)
     except BaseException:
         sock.close()
@@ -132,6 +139,8 @@ def receive_into(sock: socket.socket, view: memoryview, each: Callable[[memoryvi
 
 def pending(sock: socket.socket) -> bool:
     """True if the peer has sent something, or has closed: whoever waits for something else should look at it."""
+    if isinstance(sock, EncryptedSocket) and sock.unread:
+        return True
     return ready(sock, select.POLLIN, 0)  # `recv` with MSG_DONTWAIT would wait all the same: for the socket's timeout
 
 

@@ -12,6 +12,7 @@ import xxhash
 from reknit.core import log
 from reknit.core.errors import WireError
 from reknit.core.events import Member
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.state.large_buffers import anonymous
 from reknit.worker.thread_exchange.copy_requests import StateCopy
@@ -130,7 +131,9 @@ class Fetcher:
         """One transfer, as `state_server` answers it."""
         shared, context = self._shared, self._shared.context
         greeting = Hello(context.job, "state", generation, shared.worker, shared.incarnation, teacher.worker)
-        with peer_connection.dial(teacher, greeting, context.secret, given_up=self._given_up, made=self._made) as sock:
+        with peer_connection.dial(
+            teacher, greeting, context.secret, given_up=self._given_up, made=self._made, tls=MutualTls.of(context)
+        ) as sock:
             peer_connection.send(sock, {"at_least": at_least})
             asked = time.monotonic()
             while "at" in (answer := peer_connection.receive(sock)):

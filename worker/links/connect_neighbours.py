@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import select
+import contextlib
 import socket
 import time
 from collections.abc import Callable
@@ -10,9 +10,10 @@ from collections.abc import Callable
 from reknit.core.errors import ReknitError
 
 from . import peer_authentication
-from .connect import SLICE, connect, ready
+from .connect import SLICE, connect
 from .link import Link, LinkBroken
 from .listener import Listener
+from .mutual_tls import MutualTls
 from .peer_authentication import Hello, Refused
 from .shared_memory_setup import Offer
 
@@ -36,6 +37,7 @@ def link_next(
     moved: Callable[[], bool],
     *,
     lanes: bool = True,  # share memory with a worker on this host
+    tls: MutualTls | None = None,
 ) -> Link:
     """Dial the next worker and introduce ourselves; waits as long as the world does not move.
 
@@ -61,6 +63,8 @@ def link_next(
         offer = Offer()
         taken = False
         try:
+            if tls is not None:
+                sock = tls.dial(sock, _Watched(sock, moved, give_up))
             taken = peer_authentication.dial(
                 _Watched(sock, moved, give_up), greeting, secret, offer if lanes else _no_offer
             )
@@ -107,12 +111,14 @@ class _Watched:
         self._sock.sendall(data)
 
     def recv(self, count: int) -> bytes:
-        while not ready(self._sock, select.POLLIN, SLICE):
+        self._sock.settimeout(SLICE)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                return self._sock.recv(count)
             if self._moved():
                 raise WorldMoved("a newer world arrived during the hello")
             if time.monotonic() > self._give_up:
                 raise TimeoutError("no answer")
-        return self._sock.recv(count)
 
 
 def take_previous(

@@ -10,6 +10,7 @@ from reknit.core.settings.child_process_env import WorkerContext
 from .connect_neighbours import WorldMoved, link_next, take_previous
 from .link import Link
 from .listener import Listener
+from .mutual_tls import MutualTls
 from .peer_authentication import Hello
 
 _SLICE = 0.05
@@ -50,7 +51,13 @@ class Neighbours:
         self._listener.forget_before(generation)
         greeting = Hello(context.job, "ring", generation, context.worker, incarnation, following.worker)
         self.following = link_next(
-            following.address, greeting, context.secret, self._send_failed, self._moved, lanes=context.lanes
+            following.address,
+            greeting,
+            context.secret,
+            self._send_failed,
+            self._moved,
+            lanes=context.lanes,
+            tls=MutualTls.of(context),
         )
         self.previous = take_previous(
             self._listener,

@@ -6,22 +6,30 @@ past generations are refused and closed. Each hello has a short thread of its ow
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import socket
 import threading
+import time
 from collections.abc import Callable
 
+from reknit.core import log
 from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import family_of
 
 from . import peer_authentication
+from .mutual_tls import MutualTls
 from .peer_authentication import Hello, Refused
 from .shared_memory import Incoming
 from .shared_memory_setup import Door
 
 HELLO_SECONDS = 5.0
 _MAX_PENDING = 64
+_SAY_AGAIN = 60.0  # seconds in which a refusal is not logged again
+_SAY_MOST = 16  # different ones in that time
+
+_log = log.get("links")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,6 +58,7 @@ class Listener:
         on_arrival: Callable[[], None],  # called (on a hello thread) whenever a connection has been accepted
         *,
         lanes: bool = True,  # take lanes from ring neighbours on this host
+        tls: MutualTls | None = None,
     ) -> None:
         self._sock = socket.socket(family_of(host), socket.SOCK_STREAM)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -66,33 +75,62 @@ class Listener:
         self._calls: list[tuple[Hello, socket.socket]] = []
         self._lock = threading.Lock()
         self._closed = False
-        self._hellos = threading.BoundedSemaphore(_MAX_PENDING)
+        self._tls = tls
+        self._pending: dict[socket.socket, str] = {}  # connections in their hello -> their host, the oldest first
+        self._said: dict[tuple[str, str], float] = {}
         self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
         self._thread.start()
 
     def _accept(self) -> None:
         while not self._closed:
             try:
-                sock, _ = self._sock.accept()
+                sock, (host, *_) = self._sock.accept()
             except OSError:
                 continue
-            if not self._hellos.acquire(blocking=False):
-                sock.close()
-                continue
-            threading.Thread(target=self._greet, args=(sock,), name="ring-hello", daemon=True).start()
+            with self._lock:
+                self._pending[sock] = host
+                if len(self._pending) > _MAX_PENDING:
+                    self._drop_one()
+            threading.Thread(target=self._greet, args=(sock, host), name="ring-hello", daemon=True).start()
 
-    def _greet(self, sock: socket.socket) -> None:
+    def _drop_one(self) -> None:
+        """End the oldest hello of the host that has most: who holds connections open must not keep peers out."""
+        ((most, _),) = collections.Counter(self._pending.values()).most_common(1)
+        oldest = next(sock for sock, host in self._pending.items() if host == most)
+        del self._pending[oldest]
+        with contextlib.suppress(OSError):
+            oldest.shutdown(socket.SHUT_RDWR)
+
+    def _authenticate(self, sock: socket.socket, host: str) -> socket.socket:
+        """Have the dialer show its key, where there are keys."""
+        try:
+            return sock if self._tls is None else self._tls.accept(sock)
+        except Refused as error:
+            now, what = time.monotonic(), (host, str(error))
+            with self._lock:
+                self._said = {said: at for said, at in self._said.items() if now - at < _SAY_AGAIN}
+                if what in self._said or len(self._said) >= _SAY_MOST:
+                    raise
+                self._said[what] = now
+            _log.warning("connection refused", host=host, reason=str(error))
+            raise
+
+    def _greet(self, accepted: socket.socket, host: str) -> None:
+        sock = accepted
         job, worker, secret = self._identity
         try:
             sock.settimeout(HELLO_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock = self._authenticate(sock, host)
             claim, lane = peer_authentication.accept(sock, job, worker, secret, self._oldest, door=self._door)
         except (Refused, OSError) as error:
             self.refusals = [*self.refusals[-31:], str(error)]
-            sock.close()
+            with self._lock:  # not while it is being shut down: its number may be another's by then
+                sock.close()
             return
         finally:
-            self._hellos.release()
+            with self._lock:
+                self._pending.pop(accepted, None)
         arrived = Accepted(sock, lane)
         with self._lock:
             if self._closed or claim.generation < self._oldest:

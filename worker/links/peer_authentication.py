@@ -30,6 +30,7 @@ from .shared_memory_setup import Door
 
 _LENGTH = struct.Struct("<I")
 _MAX = 4096
+_TEXTS = ("refused", "door", "authority")
 
 
 class Connection(Protocol):
@@ -44,6 +45,10 @@ class Connection(Protocol):
 
 class Refused(ReknitError):
     """The other side does not accept this connection; the text says why."""
+
+    def __init__(self, reason: str) -> None:
+        # strangers have a hand in it, and it goes to logs and terminals
+        super().__init__("".join(c if c.isprintable() else "?" for c in reason[:300]))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,16 +75,16 @@ def dial(sock: Connection, hello: Hello, secret: str, offer: Callable[[str], byt
     the listener has taken it. `Refused`: it does not accept us, or does not know the secret.
     """
     ours = secrets.token_bytes(16)
-    _send(sock, {"hello": list(dataclasses.astuple(hello)), "nonce": ours})
-    answer = _receive(sock)
+    send_message(sock, {"hello": list(dataclasses.astuple(hello)), "nonce": ours})
+    answer = receive_message(sock)
     if "refused" in answer:
         raise Refused(str(answer["refused"]))
     theirs = answer.get("nonce", b"")
     if not hmac.compare_digest(_bytes(answer.get("proof")), _proof(secret, b"listener", hello, ours)):
         raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
     token = offer(str(answer.get("door", "")))
-    _send(sock, {"proof": _proof(secret, b"dialer", hello, _bytes(theirs)), "token": token})
-    last = _receive(sock)
+    send_message(sock, {"proof": _proof(secret, b"dialer", hello, _bytes(theirs)), "token": token})
+    last = receive_message(sock)
     if not last.get("ok"):
         raise Refused(str(last.get("refused", "refused without a reason")))
     return bool(token) and last.get("lane") is True
@@ -92,12 +97,11 @@ def accept(
 
     `Refused`: wrong job, wrong secret, stale generation, or not this protocol; the dialer has been told.
     """
-    first = _receive(sock)
+    first = receive_message(sock)
     try:
-        name, purpose, generation, peer, incarnation, to = first["hello"]
-        hello = Hello(str(name), str(purpose), int(generation), str(peer), int(incarnation), str(to))
+        hello = Hello(*msgpack_codec.typed(first["hello"], tuple[str, str, int, str, int, str]))
         nonce = _bytes(first["nonce"])
-    except (KeyError, TypeError, ValueError) as error:
+    except (KeyError, WireError) as error:
         raise Refused(f"hello does not fit: {error}") from error
     reason = ""
     if hello.job != job:
@@ -107,19 +111,19 @@ def accept(
     elif hello.generation < oldest_generation:
         reason = f"generation {hello.generation} is over, this is {oldest_generation}"
     if reason:
-        _send(sock, {"refused": reason})
+        send_message(sock, {"refused": reason})
         raise Refused(reason)
     ours = secrets.token_bytes(16)
     name = door.name if door is not None and hello.purpose == "ring" else ""
-    _send(sock, {"nonce": ours, "proof": _proof(secret, b"listener", hello, nonce), "door": name})
-    answer = _receive(sock)
+    send_message(sock, {"nonce": ours, "proof": _proof(secret, b"listener", hello, nonce), "door": name})
+    answer = receive_message(sock)
     if not hmac.compare_digest(_bytes(answer.get("proof")), _proof(secret, b"dialer", hello, ours)):
         reason = f"{hello.worker!r} does not know the secret of job {job!r}"
-        _send(sock, {"refused": reason})
+        send_message(sock, {"refused": reason})
         raise Refused(reason)
     lane = door.take(_bytes(answer.get("token"))) if door is not None and name else None
     try:
-        _send(sock, {"ok": True, "lane": lane is not None})
+        send_message(sock, {"ok": True, "lane": lane is not None})
     except OSError:
         if lane is not None:
             lane.close()
@@ -135,12 +139,14 @@ def _bytes(value: object) -> bytes:
     return value if isinstance(value, bytes) else b""
 
 
-def _send(sock: Connection, message: dict[str, Any]) -> None:
+def send_message(sock: Connection, message: dict[str, Any]) -> None:
+    """Send one message of a handshake."""
     data = msgpack_codec.pack(message)
     sock.sendall(_LENGTH.pack(len(data)) + data)
 
 
-def _receive(sock: Connection) -> dict[str, Any]:
+def receive_message(sock: Connection) -> dict[str, Any]:
+    """Receive one message of a handshake; `Refused` if it is none."""
     (length,) = _LENGTH.unpack(_exactly(sock, _LENGTH.size))
     if length > _MAX:
         raise Refused("not a reknit hello")
@@ -148,7 +154,7 @@ def _receive(sock: Connection) -> dict[str, Any]:
         message = msgpack_codec.unpack(_exactly(sock, length))
     except WireError as error:
         raise Refused(str(error)) from error
-    if not isinstance(message, dict):
+    if not isinstance(message, dict) or not all(isinstance(message.get(name, ""), str) for name in _TEXTS):
         raise Refused("not a reknit hello")
     return message
 

@@ -32,6 +32,15 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """Credentials of the system account (disconnect notices); empty: that evidence is not available."""
     system_password: str = ""
     replicas: int = 0  # on how many brokers of a cluster each event is stored; 0: 3 if it has as many, else 1
+    key: str = ""  # path of a key file, which a secured broker wants in place of passwords; only with it:
+    store: str = ""  # name of the broker's store, if reknit keeps it
+    role: str = ""  # what to connect as; empty: the key's own role
+    job: str = "*"
+    member: str = "-"  # whose heartbeats may be sent
+
+    def acting_as(self, role: str, job: str, member: str = "-") -> Endpoint:
+        """Return the same broker, with no more rights there than a role has in a job."""
+        return msgspec.structs.replace(self, role=role, job=job, member=member) if self.key else self
 
 
 class RunContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +69,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     init_from: str = ""  # weights that the run begins with, if it has no checkpoint; empty: as built
     init_digest: str = ""  # hash of them
     lanes: bool = True  # workers of one host share memory for what passes between them
+    encrypt_links: bool = True  # where the endpoint has a key
     overlap: str = "auto"  # gradients enter the ring during backward: on, off, or auto
     transport: str = "tcp"  # how gradients travel: tcp or nccl; the same in all workers of a run
     verify_weights: bool = False
