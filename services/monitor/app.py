@@ -16,6 +16,7 @@ from reknit.core import log
 from reknit.core.bus.bus import Bus
 from reknit.core.errors import UsageError
 from reknit.core.service.service import Runner, Service, run_process, run_service
+from reknit.core.settings.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.core.status.json_report import report
 from reknit.core.status.status import Status
 
@@ -124,6 +125,7 @@ def _page(bus: Bus, runner: Runner[View], figures: Figures) -> AbstractAsyncCont
         token=_token(),
         publish=bus.publish,
         output=output,
+        secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
 
     def listens(address: str, port: int) -> None:

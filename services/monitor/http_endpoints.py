@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from starlette.applications import Starlette
+from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from .metrics.scrape import Figures
+from .page_server.access_token import only_with_token
 from .page_server.routes import Jobs, routes
 
 
@@ -32,5 +34,6 @@ def application(jobs: Jobs, figures: Figures, ready: Callable[[], bool]) -> Star
             Route("/metrics", metrics),
             Route("/livez", livez),
             Route("/readyz", readyz),
-        ]
+        ],
+        middleware=[Middleware(only_with_token, jobs.token)] if jobs.secured else [],
     )

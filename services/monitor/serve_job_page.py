@@ -67,6 +67,7 @@ async def _run(job: str, *, live: bool) -> None:
         publish=bus.publish if live else None,
         output=output,
         live=live,
+        secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
     figures = Figures(jobs.views, jobs.clock)
     async with serving(application(jobs, figures, lambda: True), lambda _address, _port: None):

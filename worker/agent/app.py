@@ -71,6 +71,7 @@ class Agent:
         self._letters: dict[str, str] = {}
         preset = PRESETS.get(context.gossip)  # none: it is off
         self._gossip = Gossiping(context.node, preset, secret=context.secret, changed=self._on_gossip)
+        self._gossip.use_key(context.endpoint.key, context.job)
         self._tasks = Tasks()
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
@@ -215,6 +216,7 @@ class Agent:
             if count % _OBSERVE_EVERY == 0:
                 self._remains.observe(self._pids(), self._forkserver.guard)
                 self._disk.look()
+            self._gossip.use_key(self._context.endpoint.key, self._context.job)
             self._letters = {worker: look.letter for worker, look in looks.items()}
             if told := contact.look(bus.connected, time.monotonic()):
                 self._say(told)

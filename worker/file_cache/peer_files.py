@@ -22,6 +22,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from reknit.core.atomic_file import own_directory
 from reknit.core.errors import ReknitError
 from reknit.core.events import Member
 from reknit.core.settings.child_process_env import WorkerContext
@@ -58,7 +59,7 @@ class FileServer(SideServer):
     def serving(self, members: Sequence[Member]) -> None:
         """Tell the processes that the script has forked who is there now: by a file, since they hear nothing else."""
         with contextlib.suppress(OSError):  # then they read what others have from where it is kept
-            self._list.parent.mkdir(mode=0o700, exist_ok=True)
+            own_directory(self._list.parent)
             new = self._list.with_suffix(".new")
             new.write_bytes(msgspec.json.encode(members))
             new.replace(self._list)
@@ -100,6 +101,7 @@ class Peers:
     def nodes(self) -> dict[str, Member]:
         """The other nodes that take part now, each with the worker that we ask there."""
         try:
+            own_directory(self._list.parent)
             members = msgspec.json.decode(self._list.read_bytes(), type=list[Member])
         except (OSError, msgspec.MsgspecError):
             return {}

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from io import BufferedRandom
 from pathlib import Path
 
+from reknit.core.atomic_file import own_directory
 from reknit.core.errors import UsageError
 from reknit.worker.evaluation.evaluation import untouched
 from reknit.worker.state.tracked import Tracked
@@ -42,7 +43,7 @@ def once(name: str, run: str) -> Iterator[bool]:
 def _open(name: str, run: str) -> Iterator[BufferedRandom]:
     try:
         folder = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
-        folder.mkdir(mode=0o700, exist_ok=True)
+        own_directory(folder)
         file = (folder / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]).open("a+b")
     except OSError as error:
         raise UsageError(

@@ -19,8 +19,8 @@ export async function withToken(request) {
     const answer = token ? await request(token) : null;
     if (answer && answer.status !== 401) return answer;
     const said = await dialog("The page's token", [
-      make("p", {}, answer ? "The monitor knows another token: it may have been started anew." : "Only who has the token may act on a job, or read what its workers write."),
-      make("p", {}, "On the machine of the monitor, ", make("code", {}, "reknit page"), " prints a link that has it."),
+      make("p", {}, answer ? "The monitor knows another token: it may have been started anew." : "Only who has the token may act on a job, read what its workers write, or see a secured cluster."),
+      make("p", {}, "On the machine of the monitor, ", make("code", {}, "reknit page"), " prints it."),
       make("label", {}, "Token", make("input", { type: "password", name: "token", required: "", autocomplete: "off" })),
     ], "Go on");
     if (!said) return null;

@@ -31,7 +31,7 @@ function later() {
   });
 }
 
-/** Look at a job; without a name at the one that began last. `line` is told whether the connection stands. */
+/** Look at a job; without a name at the one that began last. `line` is told whether the connection stands, and whether it was refused. */
 export function look(name, line) {
   clearTimeout(again);
   source?.close();
@@ -52,7 +52,7 @@ export function look(name, line) {
     later();
   });
   source.onerror = () => {
-    line(false);
+    line(false, source.readyState === EventSource.CLOSED);
     // a browser tries again by itself only where nobody answers, not where it is refused: by a monitor that still reads the log
     if (source.readyState === EventSource.CLOSED) again = setTimeout(() => look(name, line), AGAIN);
   };

@@ -5,6 +5,7 @@ import "./curves.js";
 import "./ring.js";
 import "./timeline.js";
 import "./workers.js";
+import { withToken } from "./actions.js";
 import { $, bytes, keep, make, number, say, seconds, short } from "./elements.js";
 import { job, look, on } from "./job_state.js";
 
@@ -44,7 +45,18 @@ function figures() {
   $("progress").hidden = !steps && !leases.length;
 }
 
-function connection(stands) {
+let asking = false;
+
+/** In a secured cluster looking needs the token too. */
+async function login() {
+  if (asking || (await fetch("login")).status !== 401) return;
+  asking = true;
+  const answer = await withToken(token => fetch("login", { headers: { Authorization: `Bearer ${token}` } })).finally(() => asking = false);
+  if (answer) look(new URLSearchParams(location.search).get("job") ?? "", connection);
+}
+
+function connection(stands, refused) {
+  if (refused) login().catch(() => {}); // the stream is tried again, and so is this
   say($("connection"), stands ? "" : "The monitor does not answer; trying again. What is shown is what was known last.");
 }
 

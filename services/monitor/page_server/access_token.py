@@ -7,6 +7,10 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
 from reknit.core.errors import UsageError
 from reknit.core.settings.home import write_private
 
@@ -40,3 +44,27 @@ def allows(token: str, headers: Mapping[str, str]) -> bool:
     said = headers.get("authorization", "").removeprefix("Bearer ")
     site = headers.get("sec-fetch-site", "none")
     return bool(token) and site in ("same-origin", "none") and hmac.compare_digest(said.encode(), token.encode())
+
+
+def only_with_token(app: ASGIApp, token: str) -> ASGIApp:
+    """In a secured cluster: nothing but the page's own files and the probes is shown without the token.
+
+    A browser cannot add a header to a stream of events, so `/login` gives it a cookie, which is good for looking only.
+    """
+    proof = hmac.digest(token.encode(), b"looks", "sha256").hex()
+    name, value = f"reknit-{proof[:8]}", proof[8:]  # all ports of a host share their cookies
+
+    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+        request, path = Request(scope), scope["path"]
+        by_cookie = {**request.headers, "authorization": request.cookies.get(name, "")}
+        known = bool(token) and (allows(token, request.headers) or allows(value, by_cookie))
+        answer = app
+        if not known and path not in ("/", "/livez", "/readyz") and not path.startswith("/page/"):
+            answer = PlainTextResponse("this needs the page's token", 401)
+        elif path == "/login":
+            welcome = Response(status_code=204, headers={"Cache-Control": "no-store"})
+            welcome.set_cookie(name, value, httponly=True, samesite="strict")
+            answer = welcome
+        await answer(scope, receive, send)
+
+    return guarded

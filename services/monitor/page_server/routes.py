@@ -56,6 +56,7 @@ class Jobs:
     publish: Callable[[str, Event], Awaitable[object]] | None = None  # None: the jobs are only read
     output: Callable[[View, str], Awaitable[str]] | None = None  # what a worker wrote last
     live: bool = True  # False: they are known from the log alone, nobody runs them
+    secured: bool = False  # looking needs the token too
 
 
 def routes(jobs: Jobs) -> list[Route]:

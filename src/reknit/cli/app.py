@@ -25,6 +25,7 @@ _VERBS = {
     "up": "cluster",
     "run": "jobs",
     "down": "cluster",
+    "secure": "cluster",
     "service": "cluster",
     "status": "inspect",
     "top": "inspect",

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import math
 import signal
 import time
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from reknit.core.bus.bus import Bus
 from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import loopback
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError
+from reknit.core.security.key_file import read_key
 from reknit.core.service.service import INSTANCE, JOB, PING
 from reknit.core.settings import child_process_env
 from reknit.core.settings.child_process_env import Endpoint
@@ -158,10 +160,18 @@ class Plane:
             if name not in there:
                 await self._start(name)
 
+    @property
+    def _may_serve(self) -> bool:
+        return not self.endpoint.key or read_key(self.endpoint.key).role == "service"
+
     async def _start(self, name: str) -> None:
         if self._keeper.keeps(name):
             return
         state = self._services[name]
+        if not self._may_serve:
+            state.heard = math.inf  # said once, until it has answered again
+            self._say(f"the service {name} does not answer, and this node's key may not run one", True)
+            return
         state.ours, state.answered, state.heard = True, False, time.monotonic()
         env = {child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint), _TRACES: str(self._logs.traces)}
         if isinstance(self.folder, JobFolder):  # a broker of the job's own: there are no others
@@ -226,6 +236,7 @@ class Plane:
                 self._say("the broker died; starting it again (training goes on meanwhile)", True)
                 find_or_start_broker.wait_for_store(self.folder.store)
                 self._broker.start()
+            self._broker.reload()
             return False
         if self.folder.name == "up" or self.folder.controlled or not self.own("run", patient=False):
             return False
@@ -248,7 +259,9 @@ class Plane:
             if name in there:
                 state.heard, state.answered = now, True
             elif not state.ours and now - state.heard >= SILENCE:
-                self._say(f"the service {name} has been silent for {now - state.heard:.0f} s; starting one here", True)
+                if self._may_serve:
+                    silent = f"{now - state.heard:.0f} s"
+                    self._say(f"the service {name} has been silent for {silent}; starting one here", True)
                 await self._start(name)
             elif state.ours and state.answered and now - state.heard >= HUNG and self._keeper.pid(name):
                 self._say(f"the service {name} hangs; killing it, a new one takes over", True)

@@ -20,6 +20,7 @@ from reknit.core.broker.nats_server import Broker
 from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import loopback
 from reknit.core.errors import ControlPlaneUnreachable, UsageError
+from reknit.core.security.key_file import read_key
 from reknit.core.settings.child_process_env import Endpoint
 from reknit.core.settings.home import ControlFolder, Home, JobFolder, lock, read_endpoint
 
@@ -35,7 +36,7 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
     """
     file = Path(nats.removeprefix("@"))
     if nats.startswith("@") or nats.endswith(".json"):
-        endpoint = read_endpoint(file)
+        endpoint = _of_key(file) or read_endpoint(file)
         if not file.exists():
             raise UsageError(f"{file} does not exist", hint="give the endpoint.json of a job's folder, or an address")
         if endpoint is None:
@@ -51,6 +52,21 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
     user, password = next(iter(logins), ("", ""))
     url = ",".join(broker.url for broker in brokers)
     return Endpoint(url=url, user=user, password=password, replicas=replicas)
+
+
+def _of_key(file: Path) -> Endpoint | None:
+    """The broker that a key file names; None if it is no key file."""
+    path = str(file.absolute())
+    try:
+        if b'"credentials"' not in file.read_bytes():
+            return None
+    except OSError:
+        return None
+    if file.stat().st_mode & 0o007:
+        raise UsageError(f"the key {file} is open to all users of this machine", hint=f"chmod 600 {file}")
+    if not read_key(path).url:
+        raise UsageError(f"the key {file} names no broker", hint="make one that does: reknit secure node NAME")
+    return Endpoint(url=read_key(path).url, key=path)
 
 
 def _broker(nats: str) -> Endpoint:
@@ -77,10 +93,10 @@ def _hidden(nats: str) -> str:
     return ",".join(part.strip().rpartition("@")[2] for part in nats.split(","))
 
 
-def key_of(folder: ControlFolder) -> str:
+def key_of(folder: ControlFolder, what: str = "password") -> str:
     """What tells one store from another: the password that its broker made for itself; empty if it has no store."""
     try:
-        return str(json.loads((folder.store / "credentials.json").read_text())["password"])
+        return str(json.loads((folder.store / "credentials.json").read_text())[what])
     except (OSError, ValueError, KeyError, TypeError):
         return ""
 
@@ -88,10 +104,12 @@ def key_of(folder: ControlFolder) -> str:
 def folder_of(home: Home, job: JobFolder) -> ControlFolder | None:
     """The folder whose store holds the job's log; None: a broker that is not ours, told in endpoint.json."""
     endpoint = job.endpoint()
-    if endpoint is not None and endpoint.password and endpoint.password == key_of(home.up):
+    what = "server_name" if endpoint is not None and endpoint.key else "password"
+    known = (endpoint.store or endpoint.password) if endpoint is not None else ""
+    if known and known == key_of(home.up, what):
         return home.up
-    own = key_of(job)
-    if own and (endpoint is None or endpoint.password == own):
+    own = key_of(job, what)
+    if own and (endpoint is None or known == own):
         return job
     return None
 
@@ -102,7 +120,10 @@ def start_broker(folder: ControlFolder, *, port: int = 0, host: str = "", any_po
     Port 0: the one it had before, or a free one. With `any_port` a free one also where somebody else has taken that.
     """
     wait_for_store(folder.store)
-    broker = Broker(folder.store, port, host=host or loopback(), die_with_parent=True)
+    secure = Home(folder.home).secure
+    broker = Broker(
+        folder.store, port, host=host or loopback(), die_with_parent=True, secure=secure if secure.exists() else None
+    )
     try:
         broker.start()
     except UsageError:

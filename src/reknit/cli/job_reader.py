@@ -14,6 +14,8 @@ from typing import TypeVar
 from reknit.core.bus.bus import Bus, Received
 from reknit.core.errors import ControlPlaneUnreachable, UsageError
 from reknit.core.events import AnyPulse, JobFinished, JobSubmitted, WorkerPulse
+from reknit.core.events.subjects import valid_name
+from reknit.core.security.key_file import ALL_JOBS, read_key
 from reknit.core.settings.child_process_env import Endpoint
 from reknit.core.settings.home import Home, JobFolder
 from reknit.core.settings.settings import Settings
@@ -91,15 +93,21 @@ async def looking(settings: Settings) -> AsyncIterator[Look]:
     home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
     folder = None if control.nats else _folder(home, name)
     if folder is not None:
-        with find_or_start_broker.reading(home, folder) as (endpoint, live):
+        with find_or_start_broker.reading(home, folder) as (found, live):
+            endpoint = found.acting_as("", folder.name)
             async with _connected(endpoint) as bus:
                 yield Look(bus, folder.name, folder, live, endpoint)
         return
     known = find_or_start_broker.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
     if known is None:
         raise unknown(name, [job.name for job in home.jobs()])
+    only = read_key(known.key).job if known.key else ALL_JOBS
+    if known.key and not name:  # a connection with a key is one of a single job
+        async with _connected(known) as bus:
+            name = await _on_broker(bus, name, only)
+    known = known.acting_as("", name and valid_name(name, "job"))
     async with _connected(known) as bus:
-        job = await _on_broker(bus, name)
+        job = await _on_broker(bus, name, known.job)
         yield Look(bus, job, home.job(job), True, known)
 
 
@@ -157,10 +165,10 @@ def _folder(home: Home, name: str) -> JobFolder | None:
     return folder_here(home, name)
 
 
-async def _on_broker(bus: Bus, name: str) -> str:
+async def _on_broker(bus: Bus, name: str, among: str) -> str:
     """The job that is meant among those in a broker's log, most recently submitted last."""
     known: dict[str, None] = {}
-    for received in await bus.backlog(areas=["job"]):
+    for received in await bus.backlog(job=among, areas=["job"]):
         if isinstance(received.event, JobSubmitted | JobFinished):
             known.pop(received.job, None)
             known[received.job] = None

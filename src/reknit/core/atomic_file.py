@@ -112,3 +112,12 @@ def make_directory(directory: Path, mode: int = 0o777) -> None:
     for path in reversed(missing):
         path.mkdir(mode, exist_ok=True)
         sync_directory(path.parent)
+
+
+def own_directory(directory: Path) -> Path:
+    """Make a directory for this user alone, in a place like /tmp; an OSError if somebody else was there first."""
+    directory.mkdir(0o700, exist_ok=True)
+    found = directory.lstat()
+    if found.st_uid != os.geteuid() or found.st_mode & 0o022:  # a link has all of these bits
+        raise PermissionError(errno.EPERM, "others can write to it", str(directory))
+    return directory

@@ -16,6 +16,7 @@ from typing import Any
 from reknit.core import log
 from reknit.core.discovery.address import Address, join
 from reknit.core.errors import WireError
+from reknit.core.security.key_file import read_key
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self
@@ -40,7 +41,13 @@ class Gossiping(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport | None = None
         self._at: Address = ("", 0)
         self._alarm: asyncio.TimerHandle | None = None
-        self._complained = ""
+        self._complained, self._quiet_until = "", 0.0
+
+    def use_key(self, key_file: str, job: str) -> None:
+        """Seal with what a key file holds now, if there is one; called again and again, for it may be replaced."""
+        if key_file:
+            key = read_key(key_file)
+            self._seal.use(*(key.for_job(one.gossip, job) for one in key.credentials))
 
     def report(self) -> dict[str, Any]:
         """Return what a heartbeat tells of it: the fields of `NodePulse`."""
@@ -137,6 +144,6 @@ class Gossiping(asyncio.DatagramProtocol):
 
     def _complain(self, text: str) -> None:
         """Log the first of a kind: a stranger that sends garbage shall not fill the log."""
-        if text != self._complained:
-            self._complained = text
+        if text != self._complained and time.monotonic() >= self._quiet_until:
+            self._complained, self._quiet_until = text, time.monotonic() + 10.0
             _log.warning(text, node=self._node)

@@ -37,7 +37,7 @@ class Log:
         self._file: int | None = None
         if self.path:
             try:
-                Path(directory).mkdir(parents=True, exist_ok=True)
+                Path(directory).mkdir(0o700, parents=True, exist_ok=True)
                 self._open()
             except OSError as error:
                 self._trouble = f"no log {self.path}: {error}"
@@ -62,7 +62,7 @@ class Log:
                 return
 
     def _open(self) -> None:
-        self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = os.fstat(self._file).st_size
 
     def _begin_anew(self) -> None:

@@ -23,7 +23,7 @@ def order_of(
 ) -> Order:
     """Return the order for a worker."""
     context = WorkerContext(
-        **of_run(mine),
+        **of_run(mine) | {"endpoint": mine.endpoint.acting_as("worker", mine.job, action.worker)},
         worker=action.worker,
         incarnation=incarnation,
         attempt=action.attempt,

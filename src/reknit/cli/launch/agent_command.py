@@ -26,7 +26,7 @@ def program(
     told = AgentContext(
         **{
             **child_process_env.of_run(spec, here),
-            "endpoint": endpoint,
+            "endpoint": endpoint.acting_as("agent", order.job, node),
             "job": order.job,
             "node": node,
             "secret": order.secret,

@@ -27,7 +27,7 @@ from reknit.core.wording import counted
 from reknit.formats.weight_files import weight_files
 
 from .preflight import checkpoint_dir_fault
-from .run_spec import Order
+from .run_spec import Order, check_encryptable
 
 _AGAIN = 0.2
 _CERTAIN = 3.0  # seconds that launchers of an open run get to answer before it is given up
@@ -65,6 +65,8 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
             await asyncio.sleep(_AGAIN)
             continue
         if isinstance(decision, Join):
+            if order.secured:
+                check_encryptable(order.here, restart=decision.spec.restart, transport=decision.spec.transport)
             warning = await asyncio.to_thread(saving_here, decision.spec, order.job)
             told = await asyncio.to_thread(going_on, decision.spec, order.job) if decision.interrupted else ""
             told += await _workers(bus, order.job, decision.scale, life.scaled) if told else ""

@@ -116,7 +116,8 @@ class Launch:
             await self._plane.own_or_join("run", host=self._at.host, port=self._at.port)
         if not self._plane.ours:
             self._folder.keep_endpoint(self._plane.endpoint)
-        bus = self._bus = await Bus.connect(self._plane.endpoint, source=f"{LAUNCHER}/{self._node}", timeout=5.0)
+        endpoint = self._plane.endpoint.acting_as("", self._order.job)
+        bus = self._bus = await Bus.connect(endpoint, source=f"{LAUNCHER}/{self._node}", timeout=5.0)
         entry = await enter(bus, self._order, self._folder, self._claims, self._screen)
         self._spec, self._node = entry.spec, entry.node
         self._seen.spec, self._seen.node = entry.spec, entry.node

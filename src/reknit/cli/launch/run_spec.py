@@ -15,10 +15,11 @@ from reknit.core.checkpoint.object_store import folder_at
 from reknit.core.checkpoint.storage_interface import is_address
 from reknit.core.discovery import labels
 from reknit.core.discovery.read_hosts import Source, source_of
-from reknit.core.errors import UsageError
+from reknit.core.errors import Unauthorized, UsageError
 from reknit.core.events import JobSubmitted
 from reknit.core.events.subjects import MAX_NAME
 from reknit.core.run.platform_run_id import identity
+from reknit.core.security.key_file import Key, key_path, read_key
 from reknit.core.settings import scaling_goal
 from reknit.core.settings.child_process_env import Endpoint
 from reknit.core.settings.home import Home, JobFolder, read_secret, secret_check
@@ -45,6 +46,7 @@ class Order:
     hosts: Source | None  # where the list of hosts that take part is read, None: nobody lists them
     secret: str
     module: bool  # True: the script is a module's name
+    secured: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ def job_name(settings: Settings, script: Script) -> str:
     return f"{stem[: MAX_NAME - 5]}-{secrets.token_hex(2)}"
 
 
-def order_of(settings: Settings, script: Script, job: str, folder: JobFolder) -> Order:
+def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, key: Key | None = None) -> Order:
     """Work out what to run; the job's folder exists."""
     wanted, node, saves = settings.job, settings.node, settings.checkpoint
     if settings.node.host:
@@ -98,7 +100,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder) ->
             "--seed does not go with --restart: there each process draws for itself, as under torchrun",
             hint="seed in the script: torch.manual_seed(…)",
         )
-    secret = read_secret(Path(settings.control.secret_file)) if settings.control.secret_file else folder.secret()
+    secret = _secret(settings, folder, key)
     nproc = usable_cores() if wanted.nproc_per_node == AUTO else wanted.nproc_per_node
     where = str(folder_at(saves.checkpoint_dir or str(folder.checkpoints)))
     check_checkpoint_dir(where, job)
@@ -147,8 +149,45 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder) ->
         labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
+        secured=key is not None,
         module=bool(script.module),
     )
+
+
+def key_for(settings: Settings, home: Home, at: PlaneAt, job: str) -> Key | None:
+    """Return the key that this run will use, if it is good for that; None where nothing is secured."""
+    own = str(key_path(home.secure)) if home.secure.exists() else ""
+    path = own if at.endpoint is None else at.endpoint.key
+    if not path:
+        if own:
+            output.warn("--nats names no key file: this run is not secured")
+        return None
+    key = read_key(path)
+    if key.role == "reader":
+        hint = "have one made that may train: reknit secure node NAME"
+        raise Unauthorized(f"the key {key.name!r} is a reader's: it may only look", hint=hint)
+    if warning := key.check(job):
+        output.warn(warning)
+    check_encryptable(settings.node, restart=settings.job.restart, transport=settings.job.transport)
+    return key
+
+
+def check_encryptable(node: NodeSettings, *, restart: bool, transport: str) -> None:
+    """Refuse a secured run that would leave ports open, unless that is wanted."""
+    if node.encrypt_links and (restart or transport != "tcp"):
+        raise UsageError(
+            f"with {'--restart' if restart else f'--transport {transport}'} torch makes connections of its own, "
+            "which ask for no key and are not encrypted",
+            hint="where you trust the network and the machines' users, say so: --no-encrypt-links",
+        )
+
+
+def _secret(settings: Settings, folder: JobFolder, key: Key | None) -> str:
+    if settings.control.secret_file:
+        return read_secret(Path(settings.control.secret_file))
+    if key is None or (folder.path / "secret").exists():  # a job from before `secure init` keeps its own
+        return folder.secret()
+    return key.for_job(key.secret, folder.name)
 
 
 def _autoscale(text: str) -> str:

@@ -27,9 +27,11 @@ from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import family_of, loopback
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.core.prctl import mortal
+from reknit.core.security.key_file import BROKER_NAME, broker_context, key_path
 from reknit.core.settings.child_process_env import Endpoint
 from reknit.core.settings.home import write_private
 
+from . import broker_security
 from .broker_files import BrokerStore, Credentials
 
 ACCOUNT = "REKNIT"
@@ -81,10 +83,20 @@ class Broker:
     """One nats-server over one store; nothing is started or written before `start`.
 
     With port 0 it takes the one used before over this store, or a free one. With `die_with_parent` it is killed when
-    the *thread* that called `start` ends, also by SIGKILL.
+    the *thread* that called `start` ends, also by SIGKILL. With `secure`, an authority's folder, it wants keys.
     """
 
-    def __init__(self, store: Path, port: int = 0, *, host: str = "127.0.0.1", die_with_parent: bool = False) -> None:
+    def __init__(
+        self,
+        store: Path,
+        port: int = 0,
+        *,
+        host: str = "127.0.0.1",
+        die_with_parent: bool = False,
+        secure: Path | None = None,
+    ) -> None:
+        self._secure = secure
+        self._key = str(key_path(secure)) if secure else ""
         self._files = BrokerStore(store)
         self.store = self._files.path
         self.host = host
@@ -131,6 +143,9 @@ class Broker:
         try:
             credentials = self._files.credentials(self._credentials)
             self._credentials = credentials
+            if self._secure:
+                broker_security.copy_changed(self._secure, self.store)
+            broker_security.keep_log(self._secure, self.store, ACCOUNT)
             for attempt in range(1, _ATTEMPTS + 1):
                 port, fresh = self._choose_port()
                 try:
@@ -151,7 +166,14 @@ class Broker:
             system_user=credentials.system_user,
             system_password=credentials.system_password,
         )
+        if self._key:
+            self._endpoint = Endpoint(url=self._endpoint.url, key=self._key, store=credentials.server_name)
         return self._endpoint
+
+    def reload(self) -> None:
+        """Have a running server take up what the authority has changed; to be called often by whoever keeps it."""
+        if self._secure and self._process and self.alive and broker_security.copy_changed(self._secure, self.store):
+            self._process.send_signal(signal.SIGHUP)
 
     def stop(self, grace: float = 5.0) -> None:
         """End the server politely; after `grace` seconds by force. Nothing happens if it does not run."""
@@ -248,7 +270,7 @@ class Broker:
                 raise ControlPlaneUnreachable(
                     f"nats-server ended with {code}: {said or 'no log'}", hint=f"see {self.log_file}"
                 )
-            problem = _answers(_reachable(self.host), port, credentials)
+            problem = _answers(_reachable(self.host), port, credentials, self._key)
             if not problem:
                 return
             time.sleep(0.005)
@@ -260,40 +282,38 @@ class Broker:
 
     def _config(self, port: int, credentials: Credentials) -> str:
         # JSON is valid in nats-server's configuration language, so no value needs quoting by hand.
-        return json.dumps(
-            {
-                "server_name": credentials.server_name,
-                "host": self.host,
-                "port": port,
-                "max_payload": MAX_PAYLOAD,
-                # A client that hangs is gone after 3 s instead of 6 minutes.
-                "ping_interval": "1s",
-                "ping_max": 2,
-                # relative to its working directory: the path to it may hold letters that this language cannot write
-                "log_file": self.log_file.name,
-                "logfile_size_limit": _LOG_LIMIT,
-                "jetstream": {
-                    "store_dir": ".",
-                    # Acknowledged means on disk: the default is one fsync every 2 minutes.
-                    "sync_interval": "always",
-                    # The disk is the limit. The default, 3/4 of what is free when the server starts, may be less than
-                    # what is stored already, and stays when space is freed.
-                    "max_file_store": _NO_LIMIT,
-                },
-                "accounts": {
-                    ACCOUNT: {
-                        "jetstream": "enabled",
-                        "users": [{"user": credentials.user, "password": credentials.password}],
-                    },
-                    SYSTEM_ACCOUNT: {
-                        "users": [{"user": credentials.system_user, "password": credentials.system_password}]
-                    },
-                },
-                "system_account": SYSTEM_ACCOUNT,
+        config = {
+            "server_name": credentials.server_name,
+            "host": self.host,
+            "port": port,
+            "max_payload": MAX_PAYLOAD,
+            # A client that hangs is gone after 3 s instead of 6 minutes.
+            "ping_interval": "1s",
+            "ping_max": 2,
+            # relative to its working directory: the path to it may hold letters that this language cannot write
+            "log_file": self.log_file.name,
+            "logfile_size_limit": _LOG_LIMIT,
+            "jetstream": {
+                "store_dir": ".",
+                # Acknowledged means on disk: the default is one fsync every 2 minutes.
+                "sync_interval": "always",
+                # The disk is the limit. The default, 3/4 of what is free when the server starts, may be less than
+                # what is stored already, and stays when space is freed.
+                "max_file_store": _NO_LIMIT,
             },
-            indent=1,
-            ensure_ascii=False,  # that language knows no \u
-        )
+            "accounts": {
+                ACCOUNT: {
+                    "jetstream": "enabled",
+                    "users": [{"user": credentials.user, "password": credentials.password}],
+                },
+                SYSTEM_ACCOUNT: {"users": [{"user": credentials.system_user, "password": credentials.system_password}]},
+            },
+            "system_account": SYSTEM_ACCOUNT,
+        }
+        if self._secure:
+            del config["accounts"], config["system_account"]
+        text = json.dumps(config, indent=1, ensure_ascii=False)  # that language knows no \u
+        return f"{text[1:-1]}include {broker_security.CONFIG}\n" if self._secure else text
 
     def _port_error(self, port: int) -> UsageError:
         if self._asked_port:
@@ -312,18 +332,24 @@ def _reachable(host: str) -> str:
     return loopback() if host in ("0.0.0.0", "::", "localhost") else host  # noqa: S104 - compared, not bound
 
 
-def _answers(host: str, port: int, credentials: Credentials) -> str:
+def _answers(host: str, port: int, credentials: Credentials, key: str) -> str:
     """Return "" if our own server answers there and lets us in, else what is wrong."""
     login = json.dumps(
         {"verbose": False, "pedantic": False, "user": credentials.user, "pass": credentials.password, "lang": "probe"}
     )
     try:
-        with socket.create_connection((host, port), timeout=1.0) as probe, probe.makefile("rb") as lines:
+        with (
+            socket.create_connection((host, port), timeout=1.0) as plain,
+            broker_context(key).wrap_socket(plain, server_hostname=BROKER_NAME) if key else plain as probe,
+            probe.makefile("rb") as lines,
+        ):
             info = lines.readline()
             if not info.startswith(b"INFO "):
                 return "something that is not a NATS server answers there"
             if json.loads(info[5:]).get("server_name") != credentials.server_name:
                 return "another NATS server answers there"
+            if key:
+                return ""
             probe.sendall(f"CONNECT {login}\r\nPING\r\n".encode())
             answer = lines.readline().strip()
             return "" if answer == b"PONG" else answer.decode(errors="replace")

@@ -23,6 +23,7 @@ from reknit.core.errors import ReknitError, StaleWorld, UsageError, WireError
 from reknit.core.events import AREAS, AnyPulse, Event, NodePulse, Pulse, WorkerPulse, WorldChanged
 from reknit.core.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.core.nats_connection.connection import Connection, NotAnswered
+from reknit.core.nats_connection.key_login import KeyLogin
 from reknit.core.nats_connection.server_advisories import News
 from reknit.core.nats_connection.stored_message import Stored
 from reknit.core.settings.child_process_env import Endpoint
@@ -68,10 +69,15 @@ class Bus:
             Unauthorized: it refused the credentials (at once).
         """
         deadline = time.monotonic() + timeout
-        connection = await Connection.open(endpoint.url, endpoint.user, endpoint.password, name=source, timeout=timeout)
+        login = KeyLogin(endpoint) if endpoint.key else None
+        connection = await Connection.open(
+            endpoint.url, endpoint.user, endpoint.password, name=source, timeout=timeout, login=login
+        )
         bus = cls(connection, endpoint, source)
         try:
             bus._state = await bus._journal.ensure(deadline)
+            if login is not None and login.role == "service":
+                await bus.serve("log", "lift", bus._journal.lift_for)
         except BaseException:
             await bus.close()
             raise
@@ -196,7 +202,7 @@ class Bus:
         """Send a heartbeat; while the connection is away it is dropped, for an old heartbeat is worth nothing."""
         if not self.connected:
             return
-        member = pulse.worker if isinstance(pulse, WorkerPulse) else pulse.node if isinstance(pulse, NodePulse) else ""
+        member = _member(pulse)
         try:
             await self._connection.send(
                 heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")), msgpack_codec.encode(pulse)
@@ -283,6 +289,8 @@ class Bus:
             try:
                 of_job, _area = job_and_area(message.subject)
                 pulse: AnyPulse = msgpack_codec.decode(message.data, AREAS["heartbeat"])
+                if message.subject != heartbeat_subject(of_job, _member(pulse)):  # permissions are about subjects
+                    raise WireError("a heartbeat in the name of another")
             except ReknitError as error:
                 self._count_unreadable(message.subject, error)
                 return
@@ -377,6 +385,10 @@ class Bus:
             follow.restart()
         for call in self.on_loss:
             call()
+
+
+def _member(pulse: Pulse) -> str:
+    return pulse.worker if isinstance(pulse, WorkerPulse) else pulse.node if isinstance(pulse, NodePulse) else ""
 
 
 def _job(job: str) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from reknit.core import log
+from reknit.core import log, msgpack_codec
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from reknit.core.events.subjects import LIVE, STORED_SUBJECTS, STREAM
 from reknit.core.nats_connection.broker_requirements import unmet
@@ -34,8 +34,8 @@ from reknit.core.nats_connection.jetstream_api import (
 )
 from reknit.core.nats_connection.stored_message import Stored, header_lines, seconds_of
 
-from .lost_log import MARK, first_after, lift
-from .replay import replay
+from .lost_log import MARK, Lost, ask_to_lift, first_after, lift
+from .replay import confined, replay
 
 MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # copies of each event where the brokers are a cluster of so many or more: one may die, nothing is lost
@@ -75,6 +75,7 @@ class Journal:
         self._newest = 0  # highest sequence known to exist: what is stored from now on is above it
         self._doubtful = False  # the broker may have come back with another store
         self._served = False
+        self._lifting = asyncio.Lock()
         self._created = ""
         self._began = time.monotonic()
         connection.on_lost.append(self._doubt)
@@ -111,6 +112,8 @@ class Journal:
                 found = await self._create()
             found = await self._grown(found)
             if await self._lacks(found, known):
+                if confined(self._connection):
+                    await ask_to_lift(self._connection, Lost(known, self._created))
                 found = await lift(self._connection, found, known, older=found["created"] == self._created)
             self._served = True
             return self._check(found)
@@ -121,6 +124,16 @@ class Journal:
                 if why is not None:
                     raise why from error
             raise
+
+    async def lift_for(self, question: bytes) -> bytes:
+        """Do for somebody who may not change the stream what `ensure` would do; the question is a `Lost`."""
+        lost: Lost = msgpack_codec.decode(question, Lost)
+        async with self._lifting:
+            await self._ensure()
+            found = await self._call(f"STREAM.INFO.{STREAM}")
+            if await self._lacks(found, lost.newest):
+                await lift(self._connection, found, lost.newest, older=found["created"] == lost.created)
+        return b""
 
     async def _lacks(self, found: dict[str, Any], known: int) -> bool:
         """True if the stream has not come as far as it had once."""
@@ -135,6 +148,8 @@ class Journal:
         self._doubtful = True
 
     async def _create(self) -> dict[str, Any]:
+        if confined(self._connection):
+            raise NotAnswered("it has no log yet: a service makes one", "nobody")
         config = {
             "name": STREAM,
             "description": _DESCRIPTION,
@@ -165,6 +180,8 @@ class Journal:
         A cluster may have had fewer brokers when the stream was made. Replicas are only added here: taking some away is
         for whoever runs the cluster.
         """
+        if confined(self._connection):
+            return found
         config = found["config"]
         here, replicas = set(config.get("subjects", ())), int(config.get("num_replicas", 1))
         asked = self._wanted or (config.get("metadata") or {}).get(_REPLICAS) == _AUTO
@@ -301,6 +318,11 @@ class Journal:
         await self._until(deadline, lambda: self.replay(filters, last + 1, note))
 
     async def _get(self, query: dict[str, Any]) -> Stored | None:
+        if confined(self._connection):
+            got: list[Stored] = []
+            only, subject = ("first", query["next_by_subj"]) if "seq" in query else ("last", query["last_by_subj"])
+            await replay(self._connection, STREAM, [subject], query.get("seq", 1), got.append, only=only)
+            return got[0] if got else None
         try:
             found = (await self._call(f"STREAM.MSG.GET.{STREAM}", query))["message"]
         except Refused as refused:

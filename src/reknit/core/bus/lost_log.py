@@ -8,11 +8,11 @@ above it, and marks it, so that all others see that something is missing. What i
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, NamedTuple, NoReturn
 
-from reknit.core import log
-from reknit.core.events.subjects import DATA, LIVE, ROOT, STREAM, STRIDE
-from reknit.core.nats_connection.connection import Connection
+from reknit.core import log, msgpack_codec
+from reknit.core.events.subjects import DATA, LIVE, ROOT, STREAM, STRIDE, service_subject
+from reknit.core.nats_connection.connection import Connection, NotAnswered
 from reknit.core.nats_connection.jetstream_api import call, unpacked
 from reknit.core.nats_connection.stored_message import Stored, live
 
@@ -30,6 +30,19 @@ _CROWD = 2_000  # fillers on their way at a time
 _REST = 0.1  # seconds in which what was stored before a purge has been sent on
 
 _log = log.get("journal")
+
+
+class Lost(NamedTuple):
+    """What somebody knows of a stream that had come further."""
+
+    newest: int
+    created: str
+
+
+async def ask_to_lift(connection: Connection, lost: Lost) -> NoReturn:
+    """Leave `lift` to a service; raises NotAnswered, so that the caller looks again."""
+    await connection.ask(service_subject("log", "lift"), msgpack_codec.encode(lost), timeout=_ANSWER)
+    raise NotAnswered("the log lacks events; a service was told", "nobody")
 
 
 def first_after(newest: int) -> int:

@@ -24,7 +24,7 @@ from nats.aio.msg import Msg
 from reknit.core import log
 from reknit.core.errors import ReknitError
 from reknit.core.nats_connection.connection import Connection
-from reknit.core.nats_connection.pending_requests import new_inbox
+from reknit.core.nats_connection.pending_requests import wants_answer
 
 from .request_reply import Answers, Served
 
@@ -104,7 +104,7 @@ class Micro:
 
     def _answering(self, answer: Callable[[], Any]) -> Callable[[Msg], None]:
         def on_message(message: Msg) -> None:
-            if message.reply:
+            if wants_answer(message):
                 self._answers.tasks.start(self._send(message.reply, answer()))
 
         return on_message
@@ -126,7 +126,7 @@ class Micro:
             except (ValueError, KeyError, TypeError):
                 return  # nobody is there (a status without data), or it is no answer of this protocol
 
-        inbox = new_inbox()
+        inbox = self._connection.new_inbox()
         listener = await self._connection.listen(inbox, on_message)
         try:
             await self._connection.send(f"$SRV.{verb}", reply=inbox)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import fnmatch
 import json
+import re
 import secrets
 from collections.abc import Callable, Sequence
 
@@ -11,7 +13,6 @@ from nats.aio.msg import Msg
 
 from reknit.core.nats_connection.connection import Connection, NotAnswered
 from reknit.core.nats_connection.jetstream_api import API, call
-from reknit.core.nats_connection.pending_requests import new_inbox
 from reknit.core.nats_connection.stored_message import Stored, place_of
 
 _ANSWER = 5.0
@@ -28,6 +29,7 @@ async def replay(
     sink: Callable[[Stored], None],
     *,
     headers_only: bool = False,
+    only: str = "",  # "first" or "last": no more than that one
 ) -> None:
     """Give `sink` every stored message that matches one of the filters, in order, from a sequence on to the newest.
 
@@ -36,17 +38,22 @@ async def replay(
         Refused: the broker lets nobody read just now, or us never.
     """
     name = secrets.token_hex(11)
+    where: dict[str, object] = {"filter_subjects": list(filters)}
+    suffix = ""
+    if confined(connection):
+        one, sink = _as_one(filters, sink)
+        where, suffix = {"filter_subject": one}, f".{one}"
+    start = {"deliver_policy": "by_start_sequence", "opt_start_seq": max(from_seq, 1)}
     made = await call(
         connection,
-        f"CONSUMER.CREATE.{stream}.{name}",
+        f"CONSUMER.CREATE.{stream}.{name}{suffix}",
         {
             "stream_name": stream,
             "action": "create",
             "config": {
                 "name": name,
-                "filter_subjects": list(filters),
-                "deliver_policy": "by_start_sequence",
-                "opt_start_seq": max(from_seq, 1),
+                **where,
+                **({"deliver_policy": "last"} if only == "last" else start),
                 "ack_policy": "none",
                 "mem_storage": True,
                 "num_replicas": 1,
@@ -57,13 +64,28 @@ async def replay(
         timeout=_ANSWER,
     )
     if int(made["num_pending"]):
-        await _pull(connection, f"{stream}.{name}", int(made["num_pending"]), sink)
+        await _pull(connection, f"{stream}.{name}", 1 if only else int(made["num_pending"]), sink)
     # Not awaited on purpose: the broker forgets it by itself if this is lost.
-    await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=new_inbox())
+    await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=connection.new_inbox())
+
+
+def confined(connection: Connection) -> bool:
+    """True if it may read by consumers only, whose one filter names its job, and may not change the stream."""
+    return connection.login is not None and connection.login.role != "service"
+
+
+def _as_one(filters: Sequence[str], sink: Callable[[Stored], None]) -> tuple[str, Callable[[Stored], None]]:
+    """A filter that covers several of one job, and a sink that drops the rest: the broker can check only one."""
+    if len(filters) == 1:
+        return filters[0], sink
+    root, job, _ = filters[0].split(".", 2)
+    same = all(one.startswith(f"{root}.") for one in filters)
+    wanted = re.compile("|".join(fnmatch.translate(one.replace(">", "*")) for one in filters))
+    return f"{root if same else '*'}.{job}.>", lambda stored: sink(stored) if wanted.match(stored.subject) else None
 
 
 async def _pull(connection: Connection, consumer: str, count: int, sink: Callable[[Stored], None]) -> None:
-    inbox = new_inbox()
+    inbox = connection.new_inbox()
     woken = asyncio.Event()
     got, status, lost, number = 0, "", False, 0
 

@@ -14,6 +14,7 @@ from reknit.core.background_tasks import Tasks
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError
 from reknit.core.events.subjects import service_subject
 from reknit.core.nats_connection.connection import Connection, NotAnswered
+from reknit.core.nats_connection.pending_requests import wants_answer
 
 _FAILED = "reknit-error"  # header of an answer that is an error text
 _AGAIN = 0.05  # seconds between two questions to a service that is not there yet
@@ -65,7 +66,7 @@ class Answers:
                 _log.warning("answer not sent", service=service, verb=verb, reason=str(error))
 
         def on_message(message: Msg) -> None:
-            if message.reply:
+            if wants_answer(message):
                 self.tasks.start(reply_to(message))
 
         await self._connection.listen(service_subject(service, verb), on_message, queue=service)

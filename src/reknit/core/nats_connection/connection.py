@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import random
 import re
+import secrets
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -32,6 +33,7 @@ from reknit.core import log
 from reknit.core.background_tasks import Tasks
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 
+from .key_login import HINT, KeyLogin, refusal
 from .pending_requests import Inbox
 from .servers import RECONNECT_WAIT, choose, connection_id, shown
 from .subscription import Listener
@@ -60,7 +62,7 @@ class Forbidden(Unauthorized):
 class Connection:
     """One connection. Not thread-safe: everything on the loop that opened it."""
 
-    def __init__(self, url: str, user: str, password: str, name: str) -> None:
+    def __init__(self, url: str, user: str, password: str, name: str, login: KeyLogin | None = None) -> None:
         self.url = shown(url)
         self.name = name
         self.dropped: Counter[str] = Counter()  # messages that a listener was too slow for, by its subject
@@ -69,8 +71,10 @@ class Connection:
         self._urls = [part.strip() for part in url.split(",")]
         self._user = user
         self._password = password
-        self._client = Client()
-        self._inbox = Inbox()
+        self.login = login  # in place of user and password
+        self._new_client = login.client if login else Client
+        self._client = self._new_client()
+        self._inbox = Inbox(self.new_inbox())
         self._listeners: set[Listener] = set()
         self._denied: dict[str, str] = {}
         self._up = asyncio.Event()
@@ -84,9 +88,11 @@ class Connection:
     # ------------------------------------------------------------------------------------------------- life
 
     @classmethod
-    async def open(cls, url: str, user: str, password: str, *, name: str, timeout: float) -> Connection:
+    async def open(
+        cls, url: str, user: str, password: str, *, name: str, timeout: float, login: KeyLogin | None = None
+    ) -> Connection:
         """Connect within `timeout` seconds; where the broker refuses the credentials that is said at once."""
-        connection = cls(url, user, password, name)
+        connection = cls(url, user, password, name, login)
         inbox = connection._inbox
         connection._listeners.add(Listener(inbox.subject, inbox.take, connection._listeners.discard, bounded=False))
         try:
@@ -107,7 +113,9 @@ class Connection:
             if self._refused.done():
                 raise Unauthorized(
                     f"the broker at {self.url} refused the credentials: {self._refused.result()}",
-                    hint="check user and password, or the endpoint file of the job",
+                    hint=HINT
+                    if "key" in self._refused.result()
+                    else "check user and password, or the endpoint file of the job",
                 )
             if not connecting.done():
                 raise self._unreachable(f"no answer within {timeout:g} s")
@@ -161,6 +169,7 @@ class Connection:
             reconnect_to_server_handler=choose,
             # Unbounded here: what is sent while the connection is away is bounded by those who send.
             pending_size=1 << 30,
+            **(self.login.options() if self.login else {}),
         )
 
     async def close(self) -> None:
@@ -216,6 +225,10 @@ class Connection:
                 await asyncio.sleep(0.005)  # the library already knows, its callback comes in a moment
 
     # ---------------------------------------------------------------------------------------------- messages
+
+    def new_inbox(self) -> str:
+        """Return a subject that nobody else uses."""
+        return f"{self.login.inbox if self.login else '_INBOX'}.{secrets.token_hex(11)}"
 
     async def ask(
         self, subject: str, payload: bytes = b"", *, headers: dict[str, str] | None = None, timeout: float = 2.0
@@ -287,9 +300,9 @@ class Connection:
             self._count_drop(error.sub)
         elif denied:
             self._deny(denied[1], denied[2], text)
-        elif "authorization violation" in text.lower() or isinstance(error, nats.errors.AuthorizationError):
+        elif why := refusal(error, with_key=self.login is not None):
             if not self._refused.done():
-                self._refused.set_result(text.removeprefix("nats: "))
+                self._refused.set_result(why)
         else:
             self._last_error = f"{type(error).__name__}: {error}" if text else type(error).__name__
 
@@ -344,7 +357,7 @@ class Connection:
     async def _revive(self, why: str) -> None:
         _log.warning("connecting anew", url=self.url, reason=why, error=self._last_error)
         self._last_attempt = time.monotonic()
-        old, self._client = self._client, Client()
+        old, self._client = self._client, self._new_client()
         await _end(old)
         pause = RECONNECT_WAIT
         while not self._closing:
@@ -353,7 +366,7 @@ class Connection:
             except ControlPlaneUnreachable as error:
                 self._up.clear()
                 self._last_error = str(error)
-                old, self._client = self._client, Client()
+                old, self._client = self._client, self._new_client()
                 await _end(old)
                 await asyncio.sleep(pause * random.uniform(0.5, 1.5))
                 pause = min(2 * pause, 5.0)

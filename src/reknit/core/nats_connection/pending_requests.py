@@ -10,25 +10,23 @@ from collections.abc import Callable, Iterator
 from nats.aio.msg import Msg
 
 
-def new_inbox() -> str:
-    """Return a subject that nobody else uses."""
-    return f"_INBOX.{secrets.token_hex(11)}"
+def wants_answer(message: Msg) -> bool:
+    """True if it names an inbox. Any other subject could be one that we may publish to, and the asker may not."""
+    return message.reply.startswith("_INBOX.")
 
 
 class Inbox:
     """Ties answers to questions."""
 
-    def __init__(self) -> None:
-        self._prefix = new_inbox()
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix
         self.subject = f"{self._prefix}.*"  # of all answers; whoever owns this hands each message there to `take`
-        self._next = 0
         self._open: dict[str, tuple[str, asyncio.Future[Msg]]] = {}
 
     @contextlib.contextmanager
     def question(self, about: str) -> Iterator[tuple[str, asyncio.Future[Msg]]]:
         """Open a question about a subject: gives where its answer must go, and the future of it."""
-        token = str(self._next)
-        self._next += 1
+        token = secrets.token_hex(8)  # who was asked once cannot answer what others are asked
         future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
         self._open[token] = (about.lower(), future)
         try:

@@ -17,11 +17,11 @@ from reknit.core.events.subjects import STREAM
 from reknit.core.settings.child_process_env import Endpoint
 
 from .connection import Connection
-from .pending_requests import new_inbox
+from .key_login import KeyLogin
 from .servers import connection_id
 
 SPREAD = 0.3  # seconds over which the members of a job read the log again after an election
-_SYSTEM = "$SYS.ACCOUNT.REKNIT.DISCONNECT"
+_SYSTEM = "$SYS.ACCOUNT.{}.DISCONNECT"
 _ELECTED = f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"
 
 _log = log.get("bus")
@@ -54,7 +54,7 @@ class News:
         try:
             if (system := await self._to_system(end, source)) is None:
                 return False
-            await system.listen(_SYSTEM, on_message)
+            await system.listen(_SYSTEM.format("*" if end.key else "REKNIT"), on_message)
         except ControlPlaneUnreachable as error:
             _log.warning("no disconnect notices", reason=str(error))
             return False
@@ -71,7 +71,7 @@ class News:
 
         if (system := await self._to_system(end, source)) is None:
             return []
-        inbox = new_inbox()
+        inbox = system.new_inbox()
         listener = await system.listen(inbox, on_message)
         try:
             await system.send("$SYS.REQ.SERVER.PING", reply=inbox)
@@ -82,9 +82,10 @@ class News:
 
     async def _to_system(self, end: Endpoint, source: str) -> Connection | None:
         """The connection to the system account; None if there is no way into it."""
-        if self._system is None and end.system_user:
+        if self._system is None and (end.system_user or end.key):
+            login = KeyLogin(end.acting_as("system", "*")) if end.key else None
             self._system = await Connection.open(
-                end.url, end.system_user, end.system_password, name=f"{source}-system", timeout=5.0
+                end.url, end.system_user, end.system_password, name=f"{source}-system", timeout=5.0, login=login
             )
         return self._system
 

@@ -7,6 +7,8 @@ from datetime import datetime
 
 from nats.aio.msg import Msg
 
+from reknit.core.events.subjects import LIVE
+
 
 @dataclass(frozen=True, slots=True)
 class Stored:
@@ -23,6 +25,8 @@ class Stored:
 def live(message: Msg) -> Stored | None:
     """Return what a message on a live subject stands for, None if it did not come from the journal."""
     headers = message.headers or {}
+    if message.subject != f"{LIVE}.{headers.get('Nats-Subject')}":  # headers are for anybody to write, subjects are not
+        return None
     try:
         return Stored(
             subject=headers["Nats-Subject"],

@@ -110,6 +110,12 @@ def read_key(path: str) -> Key:
     return _last_read[path]
 
 
+def broker_context(path: str) -> ssl.SSLContext:
+    """Return the context in which the holder of a key file speaks to the broker."""
+    known = read_key(path).credentials
+    return tls_context(known[-1].identity, "".join(one.authority for one in known))
+
+
 @functools.lru_cache(maxsize=16)
 def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl.SSLContext:
     """Return a context for TLS 1.3 in which both sides show a certificate, and only these authorities count (PEM)."""

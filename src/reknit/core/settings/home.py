@@ -1,6 +1,7 @@
 """What jobs leave on this machine: one folder a job under the home, and `up/` for the shared control plane.
 
 ```
+<home>/secure/        keys, after `reknit secure init`
 <home>/up/            a broker and services for many jobs (`reknit up`)
 <home>/jobs/<job>/    endpoint.json, secret (both 0600)   how to get in
                       run.json                            the processes of each node that runs here
@@ -290,6 +291,11 @@ class Home:
     def up(self) -> ControlFolder:
         """The control plane of `reknit up`."""
         return ControlFolder(self.root / "up")
+
+    @property
+    def secure(self) -> Path:
+        """The folder of `reknit secure`; where it exists, brokers want keys."""
+        return self.root / "secure"
 
     def job(self, name: str) -> JobFolder:
         """The folder of a job; it need not exist."""

@@ -192,6 +192,11 @@ class NodeSettings:
         kinds.yes_or_no,
         "Neighbouring workers on one host hand gradients over through shared memory, not the loopback.",
     )
+    encrypt_links: bool = _setting(
+        True,
+        kinds.yes_or_no,
+        "In a secured cluster, encrypt what workers send each other; off only where the network is trusted.",
+    )
     overlap: str = _setting(
         "auto",
         kinds.when,
@@ -293,7 +298,7 @@ class ControlSettings:
     nats: str = _setting(
         "",
         kinds.text,
-        "Broker to use: nats://user:password@host:port, host:port, or the path of a job's endpoint.json. "
+        "Broker to use: nats://user:password@host:port, host:port, the path of a job's endpoint.json or of a key. "
         "Several of one cluster with commas between them. By default that of `reknit up`, else one of the job's own.",
         also=("PET_RDZV_ENDPOINT",),
         flags="--nats --rdzv-endpoint",

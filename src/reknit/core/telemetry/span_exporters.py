@@ -41,7 +41,7 @@ def provider(service: str, instance: str, ours: Mapping[str, str], *, directory:
         # set before the first tracer is made: tracers keep the sampler that they were made with
         made.sampler = _RecordAll(made.sampler)
         try:
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(0o700, parents=True, exist_ok=True)
             made.add_span_processor(_File(directory / f"{service}-{os.getpid()}.jsonl"))
         except OSError as error:
             _log.warning("no trace file", directory=str(directory), reason=str(error))
@@ -147,7 +147,7 @@ class _File(SpanProcessor):
     """Appends one JSON line a span, in one write."""
 
     def __init__(self, path: Path) -> None:
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
     def on_end(self, span: ReadableSpan) -> None:
         """Write it."""

@@ -5,6 +5,7 @@
     8  counter               of the sender's datagrams
     …  msgpack
    16  HMAC-SHA256 of all that, cut off
+   16  during a rotation of keys the same with the second secret; then the magic is another one
 
 Whatever does not open is dropped: a stranger's packet, another job's, one that was changed, one that was opened before.
 """
@@ -24,6 +25,7 @@ from .replay import Replay
 
 MOST: Final = 1400  # bytes of a datagram
 _MAGIC: Final = b"RKG2"
+_TWO_TAGS: Final = b"RKGR"
 _HEAD: Final = struct.Struct(">4s16sQ")
 _TAG: Final = 16
 SEAL: Final = _HEAD.size + _TAG  # bytes that sealing adds
@@ -37,25 +39,32 @@ class Seal:
     """Seals the packets of one process, and opens those of others."""
 
     def __init__(self, secret: str) -> None:
-        self._key = hmac.digest(secret.encode(), b"reknit gossip", "sha256")
+        self.use(secret)
         self._sender = os.urandom(16)
         self._counter = 0
         self._replay = Replay()
 
+    def use(self, *secrets: str) -> None:
+        """Seal with one secret or two from now on, and open what was sealed with either."""
+        self._keys = [hmac.digest(secret.encode(), b"reknit gossip", "sha256") for secret in secrets]
+
     def close(self, packet: Packet) -> bytes:
         """Return the datagram."""
-        said = _HEAD.pack(_MAGIC, self._sender, self._counter) + msgpack_codec.encode(packet)
+        magic = _MAGIC if len(self._keys) == 1 else _TWO_TAGS
+        said = _HEAD.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
         self._counter += 1
         if len(said) + _TAG > MOST:
             raise WireError(f"a gossip packet of {len(said) + _TAG} bytes, at most {MOST} are sent")
-        return said + self._tag(said)
+        return said + b"".join(self._tags(said))
 
     def open(self, data: bytes) -> Packet:
         """Return the packet; Rejected if it is no datagram of ours, was changed, or was opened before."""
-        if len(data) < SEAL or len(data) > MOST or data[:4] != _MAGIC:
+        more = _TAG if data[:4] == _TWO_TAGS else 0
+        if not SEAL <= len(data) - more <= MOST or data[:4] not in (_MAGIC, _TWO_TAGS):
             raise Rejected("no gossip of this version")
-        said = data[:-_TAG]
-        if not hmac.compare_digest(self._tag(said), data[-_TAG:]):
+        said = data[: -_TAG - more]
+        given = (data[len(said) : len(said) + _TAG], data[-_TAG:])
+        if not any(hmac.compare_digest(ours, theirs) for ours in self._tags(said) for theirs in given):
             raise Rejected("sealed with another secret, or changed")
         _, sender, counter = _HEAD.unpack_from(said)
         if not self._replay.fresh(sender, counter):
@@ -63,5 +72,5 @@ class Seal:
         packet: Packet = msgpack_codec.decode(said[_HEAD.size :], Packet)
         return packet
 
-    def _tag(self, said: bytes) -> bytes:
-        return hmac.digest(self._key, said, "sha256")[:_TAG]
+    def _tags(self, said: bytes) -> list[bytes]:
+        return [hmac.digest(key, said, "sha256")[:_TAG] for key in self._keys]

@@ -22,7 +22,7 @@ class Replay:
             bits = ((bits << ahead) | 1) & ((1 << WIDTH) - 1) if ahead < WIDTH else 1
             self._windows[sender] = counter, bits
         else:
-            bit = 1 << -ahead
+            bit = 1 << min(-ahead, WIDTH)  # a datagram of last month must not make a number of gigabytes
             self._windows[sender] = highest, bits | bit if -ahead < WIDTH else bits
             if -ahead >= WIDTH or bits & bit:
                 return False

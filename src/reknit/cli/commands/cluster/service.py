@@ -38,5 +38,5 @@ def service(
                 "`reknit up` is not running here", hint="start it, or say which broker with --nats"
             )
         endpoint = known
-    env = {**os.environ, child_process_env.ENDPOINT: child_process_env.to_env(endpoint)}
+    env = {**os.environ, child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))}
     os.execve(sys.executable, [sys.executable, "-P", "-m", f"reknit.services.{name}"], env)  # noqa: S606

@@ -68,6 +68,8 @@ def up(
     folder = Home.at(settings.control.home).up
     if settings.node.host:
         check_host(settings.node.host)
+    if Home(folder.home).secure.exists():
+        os.umask(0o077)
     folder.make()
     if folder.controlled:
         endpoint = folder.endpoint()

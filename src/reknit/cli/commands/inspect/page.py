@@ -12,7 +12,7 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode
 
 from reknit.cli import options, output
@@ -34,7 +34,8 @@ SOON = 3.0  # seconds after which it is said that it takes its time
 def page(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> int:
     """Say where a job's page is; of a run that is over it is served from its log, until Ctrl-C.
 
-    On a terminal the link holds the token with which the page may act on the job.
+    On a terminal the link holds the token with which the page may act on the job; in a secured cluster the token
+    is printed beside it.
     """
     for number in (signal.SIGTERM, signal.SIGINT):  # a shell has those that it starts with `&` ignore the latter
         signal.signal(number, signal.default_int_handler)
@@ -57,11 +58,11 @@ async def _find(settings: Settings, place: Path) -> subprocess.Popen[bytes] | No
     async with looking(settings) as look:
         known = await _of_monitor(look)
         if known:
-            _say(*known, look.job)
+            _say(*known, look)
             return None
         process = _serve(look, place)
         port = await _port(process, place / "port")
-        _say(f"http://{join(loopback(), port)}", str(place / "token"), look.job)
+        _say(f"http://{join(loopback(), port)}", str(place / "token"), look)
         return process
 
 
@@ -73,6 +74,9 @@ async def _of_monitor(look: Look) -> tuple[str, str] | None:
         about = json.loads(await look.bus.request("monitor", "ping", timeout=1.0))
         address = str(about["http"])
         await asyncio.to_thread(_answers, f"{address}/runs?{urlencode({'job': look.job})}")
+    except HTTPError as error:
+        if error.code != 401 or not os.access(about.get("token_file", ""), os.R_OK):
+            return None
     except (ControlPlaneUnreachable, URLError, OSError, KeyError, ValueError):
         return None  # there is none, or it listens on the loopback address of another machine
     return address, str(about.get("token_file", ""))
@@ -114,9 +118,12 @@ async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
     raise ControlPlaneUnreachable("the page's process did not get ready")
 
 
-def _say(address: str, token_file: str, job: str) -> None:
-    url = f"{address}/?{urlencode({'job': job})}"
-    if token_file and output.at_terminal(sys.stdout) and os.access(token_file, os.R_OK):
+def _say(address: str, token_file: str, look: Look) -> None:
+    url = f"{address}/?{urlencode({'job': look.job})}"
+    if look.endpoint.key:  # links are passed on, and stay in a browser's history
+        shown = Path(token_file).read_text().strip() if output.at_terminal(sys.stderr) else f"it is in {token_file}"
+        output.note(f"the page asks for a token: {shown}")
+    elif token_file and output.at_terminal(sys.stdout) and os.access(token_file, os.R_OK):
         # behind the #: a browser sends that to nobody, so it is in no log
         url += f"#token={Path(token_file).read_text().strip()}"
     output.data(url)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from typing import Annotated
 
@@ -67,19 +68,22 @@ def run(
     the job politely, or drains this node if others take part; once more kills all that was started.
     """
     from reknit.cli.launch.launcher import Launch
-    from reknit.cli.launch.run_spec import job_name, order_of, plane_of
+    from reknit.cli.launch.run_spec import job_name, key_for, order_of, plane_of
 
     found = find(script, tuple(args or ()), module=module)
     socket_folder.check()
     home = Home.at(settings.control.home)
     folder = home.job(job_name(settings, found))
     at = plane_of(settings, home, folder, standalone=standalone)
+    key = key_for(settings, home, at, folder.name)
+    if key is not None:
+        os.umask(0o077)  # checkpoints, cached data, logs: of this process and all that it starts
     unknown = not folder.path.exists()
     folder.make()
     screen = output.Screen()
     begun = False
     try:
-        launch = Launch(order_of(settings, found, folder.name, folder), home, folder, at, screen)
+        launch = Launch(order_of(settings, found, folder.name, folder, key), home, folder, at, screen)
         try:
             return asyncio.run(launch.run())
         finally:
