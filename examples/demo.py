@@ -412,12 +412,22 @@ def main() -> int:
     parser.add_argument(
         "--keep", type=Path, help="folder for the job's records; by default they are removed at the end"
     )
+    own = Path(os.environ.get("REKNIT_HOME") or "~/.local/state/reknit").expanduser()
+    parser.add_argument(
+        "--secure",
+        action="store_true",
+        default=(own / "secure").exists(),
+        help="with keys of its own, TLS and encrypted links; the default after `reknit secure init`",
+    )
     args = parser.parse_args()
 
     home = args.keep or Path(tempfile.mkdtemp(prefix="reknit-demo-"))
     stage = Stage(home.absolute())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
+        if args.secure:
+            subprocess.run([*REKNIT, "secure", "init"], env=stage.env, check=True, capture_output=True)
+            show("secured, with keys of the demo's own")
         story = play(stage, args.epochs, args.kill, show)
     except Failed as error:
         print(f"demo failed: {error}", file=sys.stderr)

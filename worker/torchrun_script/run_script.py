@@ -19,7 +19,7 @@ from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_e
 from reknit.worker.process import packages_to_preload, script_misuse
 
 from . import torch_patches
-from .collectives import process_group
+from .collectives import object_bytes, process_group
 from .collectives.call_identity import CallsInRing
 from .collectives.functions_run_per_process import CollectiveScope
 from .intercepted_calls import Driver
@@ -178,6 +178,8 @@ def run(script: str, *, module: bool = False, prepare: Callable[[Processes], Non
     """
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     processes = Processes(context)
+    if context is not None and context.endpoint.key:
+        object_bytes.forbid_pickle()
     _environment(processes)
     _arguments(processes)
     with torch_patches.also_where_taken():

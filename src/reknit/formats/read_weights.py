@@ -21,6 +21,14 @@ from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
 """Path of a group in the file (`model`; empty for the file itself) -> its tensors by name."""
+_DCP_RECORDS = {
+    "collections": "OrderedDict",
+    "torch": "Size",
+    "torch.serialization": "_get_layout",
+    "torch.distributed.checkpoint.filesystem": "_StorageInfo",
+    "torch.distributed.checkpoint.metadata": "Metadata MetadataIndex StorageMeta TensorProperties "
+    "TensorStorageMetadata BytesStorageMetadata ChunkStorageMetadata _MEM_FORMAT_ENCODING",
+}
 
 
 def read_weights(found: WeightFiles) -> Groups:
@@ -60,12 +68,27 @@ def _read(found: WeightFiles) -> Mapping[Any, Any]:
     return whole
 
 
+class _MetadataUnpickler(pickle.Unpickler):
+    """Makes the records that the index of a distributed checkpoint consists of, and nothing else."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] == "pathlib":  # where it was saved
+            return lambda *_: None
+        is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
+        if not is_dtype and name not in _DCP_RECORDS.get(module, "").split():
+            raise pickle.UnpicklingError(f"its .metadata would run {module}.{name}")
+        return super().find_class(module, name)
+
+
 def _read_dcp(folder: Path) -> Mapping[Any, Any]:
     from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415 - takes a second
     from torch.distributed.checkpoint.metadata import TensorStorageMetadata  # noqa: PLC0415
     from torch.distributed.checkpoint.state_dict_loader import load  # noqa: PLC0415
 
-    about = FileSystemReader(folder).read_metadata()
+    with (folder / ".metadata").open("rb") as file:
+        about = _MetadataUnpickler(file).load()
+    reader: Any = FileSystemReader(folder)
+    reader.read_metadata = lambda *_, **__: about  # torch's own runs whatever the file says
     paths = {name: (about.planner_data or {}).get(name, (name,)) for name in about.state_dict_metadata}
     flat = {
         name: torch.empty(one.size, dtype=one.properties.dtype)
@@ -74,7 +97,7 @@ def _read_dcp(folder: Path) -> Mapping[Any, Any]:
         if isinstance(one, TensorStorageMetadata) and all(isinstance(key, str) for key in paths[name])
     }
     with warnings.catch_warnings(action="ignore"):  # it warns of what `no_dist` says
-        load(flat, storage_reader=FileSystemReader(folder), no_dist=True)
+        load(flat, storage_reader=reader, no_dist=True)
     whole: dict[str, Any] = {}
     for name, tensor in flat.items():
         *outer, last = paths[name]

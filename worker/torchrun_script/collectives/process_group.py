@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import pickle
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
@@ -18,6 +17,8 @@ import torch
 import torch.distributed as dist
 
 from reknit.core.errors import UsageError
+
+from . import object_bytes
 
 Tensors = Sequence[torch.Tensor]
 _WITHOUT_US = (os.path.dirname(torch.__file__), os.path.dirname(__file__))  # noqa: PTH120 - compared with file names
@@ -159,10 +160,10 @@ class Processes(_Group):  # type: ignore[misc]
 
     def broadcast_objects(self, objects: list[Any], root: int) -> None:
         """`broadcast_object_list`; the root has the result too: what process 0 said holds for who replaces it."""
-        given = torch.frombuffer(bytearray(pickle.dumps(objects)), dtype=torch.uint8)
+        given = torch.frombuffer(bytearray(object_bytes.dumps(objects)), dtype=torch.uint8)
         is_root = bool(self._exchange.rank() == root)
         found = self._ask(f"broadcast_object_list(src={root})", [given], frozenset({root}), wanted=is_root)
-        objects[:] = pickle.loads(found[root].tensors[0].numpy().tobytes())  # noqa: S301 - as torch does it
+        objects[:] = object_bytes.loads(found[root].tensors[0].numpy().tobytes())
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Done:  # noqa: ARG002
         """`all_gather`."""

@@ -277,7 +277,10 @@ class Bus:
         """Return the newest event of a kind that a job has, None if there is none."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{kind.__struct_config__.tag}"
         stored = await self._journal.last(subject, time.monotonic() + deadline)
-        return opened(stored) if stored is not None else None
+        found = [self._received(stored) if stored is not None else None]
+        if stored is not None and found[0] is None:  # a stray message hides nothing
+            await self._journal.read([subject], lambda s: found.append(self._received(s)), time.monotonic() + deadline)
+        return next(filter(None, reversed(found)), None)
 
     async def pulses(self, callback: Callable[[str, AnyPulse], None], *, job: str = "*", member: str = "*") -> None:
         """Hear heartbeats: the callback gets the job and the pulse.

@@ -76,7 +76,7 @@ class Follow:
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self._newest = 0.0  # when the newest event given was stored
-        self._low: set[int] = set()  # given, of the first sequences of the present log
+        self._low: set[str] = set()  # given, of the first sequences of the present log
         self._known = (0, 0.0)  # sequence and time up to which all was given before the log was lost
         self._foreign = 0
         self._foreign_said = 0.0
@@ -183,11 +183,11 @@ class Follow:
         self._heard[stored.subject] = stored.seq
         self.last = max(self.last, stored.seq)
         # a filler's time says nothing: events of the moment before it are still to be given (`restart`)
-        if stored.subject == FILLER or int(stored.headers.get(COPY_OF, 0)) in self._low:
+        if stored.subject == FILLER or stored.headers.get(COPY_OF) in self._low:
             return
         if stored.seq > self._known[0] or stored.time > self._known[1]:
             if stored.seq <= FEW:
-                self._low.add(stored.seq)
+                self._low.add(str(stored.seq))
             self._newest = max(self._newest, stored.time)
             self._sink(stored)
 

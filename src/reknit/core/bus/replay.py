@@ -1,9 +1,10 @@
-"""Reading a stream from a sequence on to the newest, in order: by pulls from a consumer that the broker forgets."""
+"""Reading a stream from a sequence on to the newest, in order: from a consumer that the broker forgets."""
 
 from __future__ import annotations
 
 import asyncio
 import fnmatch
+import functools
 import json
 import re
 import secrets
@@ -13,7 +14,7 @@ from nats.aio.msg import Msg
 
 from reknit.core.nats_connection.connection import Connection, NotAnswered
 from reknit.core.nats_connection.jetstream_api import API, call
-from reknit.core.nats_connection.stored_message import Stored, place_of
+from reknit.core.nats_connection.stored_message import Stored, number_of, place_of
 
 _ANSWER = 5.0
 _STALL = 5.0
@@ -38,33 +39,29 @@ async def replay(
         Refused: the broker lets nobody read just now, or us never.
     """
     name = secrets.token_hex(11)
-    where: dict[str, object] = {"filter_subjects": list(filters)}
-    suffix = ""
-    if confined(connection):
-        one, sink = _as_one(filters, sink)
-        where, suffix = {"filter_subject": one}, f".{one}"
     start = {"deliver_policy": "by_start_sequence", "opt_start_seq": max(from_seq, 1)}
-    made = await call(
-        connection,
-        f"CONSUMER.CREATE.{stream}.{name}{suffix}",
-        {
-            "stream_name": stream,
-            "action": "create",
-            "config": {
-                "name": name,
-                **where,
-                **({"deliver_policy": "last"} if only == "last" else start),
-                "ack_policy": "none",
-                "mem_storage": True,
-                "num_replicas": 1,
-                "headers_only": headers_only,
-                "inactive_threshold": int(30e9),
-            },
-        },
-        timeout=_ANSWER,
-    )
-    if int(made["num_pending"]):
-        await _pull(connection, f"{stream}.{name}", 1 if only else int(made["num_pending"]), sink)
+    config = {
+        "name": name,
+        **({"deliver_policy": "last"} if only == "last" else start),
+        "ack_policy": "none",
+        "mem_storage": True,
+        "num_replicas": 1,
+        "headers_only": headers_only,
+        "inactive_threshold": int(30e9),
+    }
+
+    async def create(suffix: str, **more: object) -> int:
+        body = {"stream_name": stream, "action": "create", "config": config | more}
+        made = await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_ANSWER)
+        return min(int(made["num_pending"]), 1) if only else int(made["num_pending"])
+
+    if confined(connection):
+        (one, sink), inbox = _as_one(filters, sink), connection.new_inbox()
+        push = {"deliver_subject": inbox, "flow_control": True, "idle_heartbeat": int(_STALL * 1e9)}
+        if count := await create(f".{one}", filter_subject=one, **push):
+            await _pushed(connection, inbox, count, sink)
+    elif count := await create("", filter_subjects=list(filters)):
+        await _pull(connection, f"{stream}.{name}", count, sink)
     # Not awaited on purpose: the broker forgets it by itself if this is lost.
     await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=connection.new_inbox())
 
@@ -82,6 +79,35 @@ def _as_one(filters: Sequence[str], sink: Callable[[Stored], None]) -> tuple[str
     same = all(one.startswith(f"{root}.") for one in filters)
     wanted = re.compile("|".join(fnmatch.translate(one.replace(">", "*")) for one in filters))
     return f"{root if same else '*'}.{job}.>", lambda stored: sink(stored) if wanted.match(stored.subject) else None
+
+
+async def _pushed(connection: Connection, inbox: str, count: int, sink: Callable[[Stored], None]) -> None:
+    """Take so many messages of a push consumer, which begins once we listen.
+
+    Who may pull can name the stream itself as the place for the answer, and so store an old event again: a stop, a
+    plan. Of a push consumer the broker refuses that.
+    """
+    queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # bounded by the flow control
+    lost = functools.partial(queue.put_nowait, None)
+    listener = await connection.listen(inbox, queue.put_nowait, bounded=False)
+    connection.on_lost.append(lost)
+    try:
+        got = 0
+        while got < count:
+            message = await asyncio.wait_for(queue.get(), _STALL) if queue.empty() else queue.get_nowait()
+            if message is not None and message.reply.startswith("$JS.FC."):
+                await connection.send(message.reply)
+            elif message is None or message.subject == inbox or number_of(message.reply) != got + 1:
+                raise NotAnswered("reading the log broke off", "lost")
+            else:
+                got += 1
+                seq, at = place_of(message.reply)
+                sink(Stored(message.subject, seq, message.headers or {}, message.data, time=at))
+    except TimeoutError:
+        raise NotAnswered(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
+    finally:
+        connection.on_lost.remove(lost)
+        await listener.stop()
 
 
 async def _pull(connection: Connection, consumer: str, count: int, sink: Callable[[Stored], None]) -> None:

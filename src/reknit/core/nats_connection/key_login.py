@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import ssl
+import time
 from typing import Any
 
 import nats.errors
-from nats.aio.client import Client
+from nats.aio.client import DEFAULT_BUFFER_SIZE, Client, Srv
+from nats.aio.transport import TcpTransport
 
 from reknit.core.errors import Unauthorized
 from reknit.core.security.key_file import BROKER_NAME, broker_context, read_key
@@ -61,6 +64,29 @@ class _Client(Client):
     @property
     def ssl_context(self) -> ssl.SSLContext:
         return broker_context(self._key_file)
+
+    async def _connect_to_server(self, s: Srv) -> None:
+        s.last_attempt = time.monotonic()
+        self._transport = _Transport()  # type: ignore[no-untyped-call]
+        await self._transport.connect(s.uri, DEFAULT_BUFFER_SIZE, self.options["connect_timeout"])
+
+
+class _Transport(TcpTransport):
+    """The library's own waits 30 s for the goodbye of a broker that is gone, and warns of each one that comes."""
+
+    _tcp: asyncio.BaseTransport | None = None
+
+    async def connect_tls(self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int) -> None:
+        assert self._io_writer is not None
+        self._tcp = self._io_writer.transport
+        await self._io_writer.start_tls(ssl_context, server_hostname=uri, ssl_handshake_timeout=connect_timeout)
+
+    def close(self) -> None:
+        if self._tcp is not None:
+            self._tcp.close()
+
+    async def wait_closed(self) -> None:
+        await asyncio.sleep(0)
 
 
 def refusal(error: Exception, *, with_key: bool) -> str:

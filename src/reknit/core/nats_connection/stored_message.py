@@ -48,11 +48,17 @@ def place_of(reply: str) -> tuple[int, float]:
     return int(tokens[first]), int(tokens[first + 2]) // 1000 / 1e6
 
 
+def number_of(reply: str) -> int:
+    """Which of a consumer's messages this is, from 1; see `place_of`."""
+    tokens = reply.split(".")
+    return int(tokens[6 if len(tokens) == 9 else 8])
+
+
 def seconds_of(text: str) -> float:
     """Seconds since the epoch of a time as the broker writes it, 0 if it is none."""
     try:
         return datetime.fromisoformat(text).timestamp()
-    except ValueError:
+    except (ValueError, OverflowError):
         return 0.0
 
 

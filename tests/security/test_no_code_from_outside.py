@@ -1,0 +1,85 @@
+from __future__ import annotations
+
+import os
+import pickle
+import re
+import sys
+import zlib
+from argparse import Namespace
+from pathlib import Path
+
+import pytest
+import torch
+
+from reknit.core import msgpack_codec
+from reknit.core.atomic_file import own_directory
+from reknit.core.errors import StateError, UsageError, WireError
+from reknit.formats import non_tensor_codec
+from reknit.formats.read_weights import read_weights
+from reknit.formats.weight_files import weight_files
+from reknit.worker.ring import buffer_schema
+from reknit.worker.torchrun_script.collectives import object_bytes
+
+
+class Runs:
+    def __init__(self, folder: Path) -> None:
+        self.sign = folder / "it ran"
+
+    def __reduce__(self) -> tuple:
+        return os.mkdir, (str(self.sign),)
+
+
+def test_weights_to_begin_with(tmp_path: Path) -> None:
+    evil = Runs(tmp_path)
+    torch.save({"w": evil}, tmp_path / "model.pt")
+    (tmp_path / "dcp").mkdir()
+    (tmp_path / "dcp" / ".metadata").write_bytes(pickle.dumps(evil))
+    (tmp_path / "dcp" / "__0_0.distcp").touch()
+    for name in ("model.pt", "dcp"):
+        with pytest.raises(UsageError, match="no weights can be read"):
+            read_weights(weight_files(str(tmp_path / name)))
+    assert not evil.sign.exists()
+
+
+def test_objects_of_collectives(tmp_path: Path, monkeypatch) -> None:
+    for name in ("_pickler", "_unpickler"):
+        monkeypatch.setitem(object_bytes._TORCH, name, object_bytes._TORCH[name])
+    object_bytes.forbid_pickle()
+    for value in ([Namespace(lr=0.1), {"a": (1, None)}, torch.ones(1)], Namespace(a=[]), [], "text"):
+        assert object_bytes.loads(object_bytes.dumps(value)) == value
+    evil = Runs(tmp_path)
+    with pytest.raises(StateError, match="Runs"):
+        object_bytes.dumps([evil])
+    sent = torch.frombuffer(bytearray(pickle.dumps(evil)), dtype=torch.uint8)
+    with pytest.raises(WireError):
+        torch.distributed.distributed_c10d._tensor_to_object(sent, len(sent), None)
+    assert not evil.sign.exists()
+
+
+def test_the_name_of_an_enum_calls_nothing(monkeypatch) -> None:
+    module = type(sys)("lazy")
+    module.__getattr__ = pytest.fail
+    monkeypatch.setitem(sys.modules, "lazy", module)
+    with pytest.raises(StateError):
+        non_tensor_codec.decode(["enum", "lazy", "imports.something", "A"], print)
+
+
+def test_what_is_inflated_has_a_limit(monkeypatch) -> None:
+    monkeypatch.setattr(msgpack_codec, "LARGEST", 1000)
+    with pytest.raises(WireError, match="at most"):
+        buffer_schema.unpack(zlib.compress(bytes(2000)))
+
+
+def test_a_temporary_folder_that_another_has_prepared(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to(own_directory(tmp_path / "own"))
+    own_directory(tmp_path / "open").chmod(0o777)
+    for name in ("link", "open"):
+        with pytest.raises(PermissionError):
+            own_directory(tmp_path / name)
+
+
+def test_no_other_place_unpickles() -> None:
+    root = Path(__file__).parents[2]
+    loads = re.compile(r"(pickle|marshal)\.(loads?|Unpickler)|allow_pickle|torch\.load\((?!.*weights_only=True)")
+    files = [file for top in ("src", "services", "worker") for file in (root / top).rglob("*.py")]
+    assert {file.name for file in files if loads.search(file.read_text())} == {"read_weights.py"}

@@ -1,0 +1,81 @@
+"""A cluster's keys: good ones, and those that strangers may have."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import socket
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from reknit.core.discovery.address import split
+from reknit.core.nats_connection.connection import Connection
+from reknit.core.nats_connection.key_login import KeyLogin
+from reknit.core.security import authority
+from reknit.core.security.key_file import key_path
+from reknit.core.settings.child_process_env import Endpoint
+
+JOB, OTHER = "Mine", "other"
+
+
+class Keys:
+    """`keys["node"]` is the path of a key file."""
+
+    def __init__(self, home: Path) -> None:
+        self.folder = home / "secure"
+        for folder in (self.folder, home / "elsewhere"):
+            authority.create(folder)
+        with authority.editing(self.folder) as keys:
+            keys.add("lost")
+        shutil.copy(self["lost"], self["revoked"])
+        shutil.copy(key_path(home / "elsewhere"), self["foreign"])
+        with authority.editing(self.folder) as keys:
+            keys.rotate(["lost"])
+            keys.finish()
+            keys.add("any")
+            keys.add("node", job=JOB)
+            keys.add("neighbour", job=OTHER)
+            keys.add("reader", role="reader", job=JOB)
+            keys.add("expired", days=-1)
+
+    def __getitem__(self, name: str) -> str:
+        return str(key_path(self.folder, name))
+
+
+@contextlib.asynccontextmanager
+async def connected(endpoint: Endpoint) -> AsyncIterator[Connection]:
+    login = KeyLogin(endpoint) if endpoint.key else None
+    connection = await Connection.open(endpoint.url, "", "", name="test", timeout=30, login=login)
+    try:
+        yield connection
+    finally:
+        await connection.close()
+
+
+class Tap:
+    """Passes one connection on, and keeps what its dialer has sent."""
+
+    def __init__(self, target: str) -> None:
+        self.sent = bytearray()
+        self._socks = [socket.create_server(("127.0.0.1", 0))]
+        self.address = f"127.0.0.1:{self._socks[0].getsockname()[1]}"
+        threading.Thread(target=self._serve, args=(target,), daemon=True).start()
+
+    def _serve(self, target: str) -> None:
+        with contextlib.suppress(OSError):
+            near, far = self._socks[0].accept()[0], socket.create_connection(split(target))
+            self._socks += near, far
+            threading.Thread(target=self._pass, args=(far, near, bytearray()), daemon=True).start()
+            self._pass(near, far, self.sent)
+
+    def _pass(self, source: socket.socket, sink: socket.socket, kept: bytearray) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 20):
+                kept += data
+                sink.sendall(data)
+
+    def close(self) -> None:
+        for sock in self._socks:
+            with sock, contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)

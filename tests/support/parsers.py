@@ -1,0 +1,283 @@
+"""All that reads bytes from a network or a disk, each with good input to begin from.
+
+A parser may return, or raise a `ReknitError`, or what its entry names. Where a hash or a seal guards it the input is
+given a right one, as by an attacker who knows how. `python tests/support/parsers.py CORPUS -max_total_time=3600` runs
+atheris over all of them (`make fuzz`); the first byte of an input chooses the parser.
+"""
+
+from __future__ import annotations
+
+import atexit
+import collections
+import contextlib
+import datetime
+import io
+import json
+import shutil
+import socket
+import struct
+import sys
+import tempfile
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import numpy as np
+import torch
+import xxhash
+
+if __name__ == "__main__":
+    sys.path.pop(0)  # this folder's files would hide libraries
+    import atheris
+
+with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
+    from reknit.cli.commands.inspect import trace
+    from reknit.cli.launch import cloud_notices
+    from reknit.core import msgpack_codec as codec
+    from reknit.core.bus.envelope import opened
+    from reknit.core.checkpoint import manifest, restore
+    from reknit.core.checkpoint.tensor_layout import Index
+    from reknit.core.discovery import address, host_list, labels
+    from reknit.core.errors import ReknitError
+    from reknit.core.events import AREAS, Numbers
+    from reknit.core.nats_connection import stored_message
+    from reknit.core.security import authority, key_file
+    from reknit.core.settings import home, resolve, scaling_goal
+    from reknit.formats import state_dicts, weight_files
+    from reknit.gossip.packets.codec import Seal
+    from reknit.gossip.packets.message import Packet
+    from reknit.services.monitor.page_server import actions
+    from reknit.worker.joining import peer_connection
+    from reknit.worker.links import frames, mutual_tls, peer_authentication
+    from reknit.worker.links.encrypted_socket import EncryptedSocket
+    from reknit.worker.ring import buffer_schema, pieces, recovery_decision, resend_result, step_agreement
+    from reknit.worker.state import serialization, value_bytes
+    from reknit.worker.state.tracked import Tracked
+    from reknit.worker.torchrun_script.collectives.collective_input_exchange import numbers_of, tensor_of
+
+PARSERS: dict[str, Callable[[bytes], None]] = {}
+SEEDS: dict[str, tuple[bytes, ...]] = {}
+FOLDER = Path(tempfile.mkdtemp(prefix="reknit-fuzz-"))
+atexit.register(shutil.rmtree, FOLDER, ignore_errors=True)
+
+
+def add(name: str, parse: Callable[[bytes], object], *seeds: bytes, raises: tuple[type[Exception], ...] = ()) -> None:
+    def run(data: bytes) -> None:
+        with contextlib.suppress(ReknitError, *raises):
+            parse(data)
+
+    PARSERS[name], SEEDS[name] = run, seeds
+
+
+def file(name: str, data: bytes) -> Path:
+    (FOLDER / name).unlink(missing_ok=True)  # a file that is written over goes to the disk at once
+    (FOLDER / name).write_bytes(data)
+    return FOLDER / name
+
+
+def text(data: bytes) -> str:
+    return data.decode(errors="replace")
+
+
+def peer(data: bytes) -> SimpleNamespace:
+    """Who says this as one message, again and again."""
+    stream = io.BytesIO(3 * (struct.pack("<I", len(data)) + data))
+    return SimpleNamespace(recv=stream.read, recv_into=stream.readinto, sendall=len)
+
+
+def example(kind: object) -> object:
+    """A value of a type, with all fields, as it is on the wire."""
+    about = kind if isinstance(kind, msgspec.inspect.Type) else msgspec.inspect.type_info(kind)
+    if hasattr(about, "fields"):
+        values = {about.tag_field: about.tag} if getattr(about, "tag", None) is not None else {}
+        values |= {field.encode_name: example(field.type) for field in about.fields}
+        as_list = getattr(about, "array_like", isinstance(about, msgspec.inspect.NamedTupleType))
+        return list(values.values()) if as_list else values
+    ways = {
+        "types": lambda types: example(types[0]),
+        "item_type": lambda item: [example(item)],
+        "item_types": lambda items: [example(item) for item in items],
+        "value_type": lambda value: {example(about.key_type): example(value)},
+        "values": lambda values: values[0],
+    }
+    plain = {"StrType": "a", "BytesType": b"a", "BoolType": True}.get(type(about).__name__, 1)
+    return next((make(getattr(about, name)) for name, make in ways.items() if hasattr(about, name)), plain)
+
+
+# ---------------------------------------------------------------------------------------------------- from the broker
+
+EVENTS = [path.read_bytes() for path in sorted(Path(__file__).parents[1].glob("core/corpus/*.bin"))]
+
+
+def event(data: bytes) -> None:
+    area = next((area for area in AREAS if f"{area}.".encode() in data[:24]), "heartbeat")
+    opened(stored_message.Stored(f"reknit.j.{area}.changed", 1, {}, data))
+
+
+def headers(data: bytes) -> None:
+    stored_message.live(SimpleNamespace(subject="live.a", headers=stored_message.header_lines(data), data=b""))
+
+
+add("event", event, *EVENTS, zlib.compress(EVENTS[0]))
+add(
+    "headers",
+    headers,
+    b"\r\nNats-Subject: a\r\nNats-Sequence: 2\r\nNats-Last-Sequence: 1\r\nNats-Time-Stamp: 2026-01-01T00:00:00Z",
+)
+add("collective", lambda data: tensor_of(codec.decode(data, Numbers)), codec.encode(numbers_of(torch.ones(2))))
+VALUES = [torch.ones(2), torch.ones(0), np.ones(2), np.float32(1), {1: {2}}, bytearray(b"a"), 1 << 70, 1j, Path("a")]
+VALUES += [collections.OrderedDict(a=1), collections.deque([1]), datetime.date.min, socket.AF_INET, torch.Size([1])]
+add("value", value_bytes.from_bytes, *(value_bytes.to_bytes(value, "") for value in VALUES))
+
+# --------------------------------------------------------------------------------------------------------- from peers
+
+authority.create(FOLDER)
+KEY = key_file.key_path(FOLDER)
+TLS = mutual_tls.MutualTls(str(KEY), "j")
+((AUTHORITY, MINE),) = TLS._credentials().items()
+OFFER = mutual_tls._Session(MINE, server=False).step(b"")
+HELLO = peer_authentication.Hello("j", "ring", 1, "a", 1, "b")
+SHAPE = pieces.Shape((pieces.Section("f4", 0, 8, 4),), b"a").encode()
+
+
+def records(data: bytes) -> None:
+    theirs, ours = socket.socketpair()
+    with theirs:
+        theirs.sendall(data[:60_000])
+    with EncryptedSocket(ours, bytes(32), bytes(32)) as sock:
+        assert not sock.recv(9), "forged without the key"
+
+
+def gossip(data: bytes) -> None:
+    seal = Seal("s")
+    for counter in (bytes([127] * 8), xxhash.xxh64_digest(data)):
+        said = b"RKG2" + bytes(16) + counter + data
+        seal.open(said + seal._tags(said)[0])
+    seal.open(data)
+
+
+add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHORITY: OFFER}}))
+add(
+    "tls answer",
+    lambda data: TLS.dial(None, peer(data)),
+    codec.pack({"authority": AUTHORITY, "tls": mutual_tls._Session(MINE, server=True).step(OFFER)}),
+)
+add(
+    "hello",
+    lambda data: peer_authentication.accept(peer(data), "j", "b", "s", 0),
+    codec.pack({"hello": codec.unpack(HELLO.bytes()), "nonce": b"n", "proof": b"p"}),
+)
+add(
+    "hello answer",
+    lambda data: peer_authentication.dial(peer(data), HELLO, "s"),
+    codec.pack({"nonce": b"n", "proof": b"p", "door": "d"}),
+    codec.pack({"refused": "no"}),
+)
+add("records", records, struct.pack("<II", 1, 1) + bytes(17), raises=(OSError,))
+add(
+    "frame",
+    lambda data: frames.unpack(frames.seal(data.ljust(frames.HEADER.size)[: frames.HEADER.size])),
+    frames.Header(frames.Kind.FINAL, 1, 1, 1, 1, 1).pack(),
+)
+add("side message", lambda data: peer_connection.receive(peer(data)), codec.pack({"at_least": 1}))
+add("shape", pieces.Shape.decode, SHAPE)
+add("contents", lambda data: buffer_schema.unpack(zlib.compress(data)), codec.pack([["w", "float32", [2], "gradient"]]))
+add(
+    "agreement",
+    step_agreement.decode,
+    *(codec.pack([name, example(kind)]) for name, kind in step_agreement._KINDS.items()),
+)
+add("roll call", lambda data: codec.decode(data, recovery_decision.Entry), codec.pack(example(recovery_decision.Entry)))
+add(
+    "result",
+    lambda data: resend_result._committed(1, data),
+    codec.pack([codec.pack(example(resend_result.Committed)), SHAPE]),
+)
+add("gossip", gossip, codec.pack(example(Packet)))
+add("page", actions.read, json.dumps(example(actions.Asked)).encode())
+for url, answer in {
+    "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
+    "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
+}.items():
+    add(url, lambda data, url=url: cloud_notices.notice(url, text(data), "m"), answer, raises=(ValueError,))
+
+# --------------------------------------------------------------------------------------------------------- from disks
+
+TRACKED = Tracked()
+TRACKED.add(model=torch.nn.BatchNorm1d(2))
+LAYOUT = serialization.capture(TRACKED).layout
+CHUNK = json.dumps({"flat": {"data_offsets": [0, LAYOUT.total]}}).encode()
+INDEX = Index(layout=LAYOUT, chunk_bytes=1 << 62).encode()
+(FOLDER / "step-00000001-c").mkdir()
+
+
+def checkpoint(index: bytes = INDEX, header: bytes = CHUNK) -> restore.Restored:
+    stored = []
+    for number, data in enumerate((index, struct.pack("<Q", len(header)) + header + bytes(LAYOUT.total)), -1):
+        name = file(f"step-00000001-c/{manifest.chunk_file(number, 'w')}", data).name
+        stored.append(
+            manifest.StoredFile(number=number, file=name, bytes=len(data), hash=xxhash.xxh3_128_hexdigest(data))
+        )
+    about = manifest.Manifest(checkpoint="c", number=1, job="j", run="r", step=1, index=stored[0], chunks=(stored[1],))
+    return restore.read_checkpoint(file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent)
+
+
+RESTORED = checkpoint()
+
+
+def skeleton(data: bytes) -> None:
+    layout = msgspec.structs.replace(LAYOUT, skeleton=data)
+    state_dicts.of_modules(layout)
+    state_dicts.state_dicts(restore.Restored(RESTORED.manifest, layout, RESTORED.memory))
+
+
+def hashed_manifest(data: bytes) -> None:
+    manifest.decode_manifest(b'{"hash":"%s","manifest":%s}' % (xxhash.xxh3_128_hexdigest(data).encode(), data))
+
+
+def key(data: bytes) -> None:
+    path = str(file("key.json", data))
+    key_file._last_read.pop(path, None)
+    key_file.read_key(path).check("j")
+    key_file.broker_context(path)
+
+
+def weights_index(data: bytes) -> None:
+    found = weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
+    assert all(".." not in part.relative_to(FOLDER).parts for part in found)
+
+
+add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
+add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
+add("chunk", lambda data: checkpoint(header=data), CHUNK)
+add("skeleton", skeleton, LAYOUT.skeleton)
+add("weights index", weights_index, b'{"weight_map": {"w": "m.safetensors"}}')
+add("key", key, KEY.read_bytes())
+add("endpoint", lambda data: home.read_endpoint(file("endpoint.json", data)), b'{"url": "nats://a:1", "replicas": 1}')
+add(
+    "run file",
+    lambda data: home.JobFolder(file("run.json", data).parent).running,
+    json.dumps(example(home.RunFile)).encode(),
+)
+add(
+    "settings",
+    lambda data: resolve.resolve({}, {}, file("reknit.toml", data).parent),
+    b'nnodes = "1:2"\nslots = 8\ngrace = 1.5\nlabels = {a = "b"}',
+)
+add("spans", lambda data: trace._read(file("spans", data)), b'{"trace":"a","span":"b","name":"c","start":1,"end":2}')
+add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb slots=3 # c\n[::1]:1")
+add("labels", lambda data: labels.speed_of(labels.parse(text(data))), b"rack=a,speed=1.5")
+add("address", lambda data: address.split(text(data)), b"[::1]:80", raises=(ValueError,))
+add("goal", lambda data: scaling_goal.parse(text(data)), b"act,efficiency=0.8,deadline=6h", raises=(ValueError,))
+
+if __name__ == "__main__":
+    corpus, parsers = Path(sys.argv[1]), list(PARSERS.values())
+    corpus.mkdir(parents=True, exist_ok=True)
+    for number, seeds in enumerate(SEEDS.values()):
+        for i, seed in enumerate(seeds):
+            (corpus / f"seed-{number}-{i}").write_bytes(bytes([number]) + seed)
+    limits = ["-max_len=8192", "-rss_limit_mb=1500", "-print_final_stats=1", f"-artifact_prefix={corpus}-"]
+    atheris.Setup([*sys.argv, *limits], lambda data: data and parsers[data[0] % len(parsers)](data[1:]))
+    atheris.Fuzz()
