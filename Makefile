@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow lint format bench bench-peers coverage clean
+.PHONY: help setup demo test test-slow lint format bench bench-peers coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -80,6 +80,31 @@ coverage: setup  ## Run the tests with coverage, in every process they start
 	$(BIN)/coverage run $(BIN)/pytest
 	$(BIN)/coverage combine
 	$(BIN)/coverage report
+
+FUZZ_SECONDS ?= 3600
+fuzz: setup  ## Fuzz the parsers with atheris, for an hour
+	$(BIN)/python -m pip install -q atheris
+	$(BIN)/python tests/support/parsers.py build/corpus -max_total_time=$(FUZZ_SECONDS)
+	@! ls build/corpus-found-* 2>/dev/null
+
+# Not into .venv, which they are to describe.
+TOOLS := build/tools/bin
+$(TOOLS)/uv: | $(READY)
+	$(BIN)/python -m venv build/tools
+	$(TOOLS)/python -m pip install -q cyclonedx-bom pip-audit uv
+
+# A file of its own: with one hash among the constraints pip would install no folder, and no torch but the index's.
+lock: $(TOOLS)/uv  ## Write requirements.lock: what reknit needs to run, as in constraints.txt, with hashes
+	$(TOOLS)/uv pip compile -q pyproject.toml -c constraints.txt --generate-hashes --no-annotate \
+		--python-version 3.11 --python-platform x86_64-manylinux_2_28 --custom-compile-command "make lock" -o requirements.lock
+
+audit: $(TOOLS)/uv  ## Look up all pinned versions in PyPI's advisories; fails too if one cannot be looked up
+	$(TOOLS)/pip-audit --strict --disable-pip -r requirements.lock
+	$(TOOLS)/pip-audit --strict --disable-pip --no-deps -r constraints.txt
+
+sbom: $(TOOLS)/uv  ## Write dist/reknit.cdx.json, a CycloneDX list of all that reknit needs to run
+	@mkdir -p dist
+	$(TOOLS)/cyclonedx-py requirements requirements.lock --pyproject pyproject.toml --output-reproducible -o dist/reknit.cdx.json
 
 clean:  ## Remove the environment, builds and caches
 	rm -rf $(VENV) dist build .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .coverage .coverage.*

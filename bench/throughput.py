@@ -21,7 +21,7 @@ import json
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -69,8 +69,10 @@ class Setting:
         ]
 
 
-def turn(system: str, setting: Setting) -> Metered:
+def turn(system: str, setting: Setting, prepare: Callable[[Path], list[str]] = lambda _home: []) -> Metered:
     """Let one system train until every worker has measured; returns the mean over the workers.
+
+    `prepare` is given reknit's home, and returns flags for it.
 
     Raises:
         NotInTime: the workers do not come that far.
@@ -81,7 +83,7 @@ def turn(system: str, setting: Setting) -> Metered:
         log = folder / "printed.log"
         args = [str(folder), *setting.args]
         if system == "reknit":
-            Job(offspring, folder, "speed_reknit.py", args, workers=setting.workers).start()
+            Job(offspring, folder, "speed_reknit.py", args, workers=setting.workers, flags=prepare(folder)).start()
         else:
             command = [sys.executable, str(SCRIPTS / "speed_ddp.py"), *args, "--workers", str(setting.workers)]
             env = {"OMP_NUM_THREADS": "1"} | (ALLOCATOR if system == "ddp_same_allocator" else {})

@@ -17,8 +17,12 @@ from support.parsers import PARSERS, SEEDS
 
 ODD = [None, -1, 1 << 28, 1 << 62, float("inf"), "", "/etc/passwd", b"", [], {}]
 DEEP = [b"[" * 5000, b"\x91" * 5000, b'{"x":' * 5000, b"\x81\xa1x" * 5000, b"a=" + b"[" * 5000, b"9" * 5000]
-FOUND: list[tuple[str, bytes]] = []
-"""What fuzzing has found once, and the two tests above it do not."""
+FOUND: list[tuple[str, bytes]] = [
+    ("value", pack([["T", 0], [["float32", [1 << 20], b""]]])),  # memory that nobody has written
+    ("value", pack([["l", ["T", 0], ["T", 0]], [["uint8", [1], b"a"]]])),
+    ("collective", pack({"dtype": "float32", "shape": [1 << 20], "data": b""})),
+]
+"""What was found once, and the other tests here do not find."""
 
 
 def each_part_replaced(value: object) -> Iterator[object]:
@@ -33,6 +37,8 @@ def each_part_replaced(value: object) -> Iterator[object]:
 
 @pytest.mark.parametrize("name", PARSERS)
 def test_odd_values_in_each_place_and_deep_ones(name: str) -> None:
+    # all but what cannot be right without a live peer, or the right subject
+    assert name.startswith(("tls", "hello", "records", "event")) or all(map(PARSERS[name], SEEDS[name]))
     inputs = [*SEEDS[name], *DEEP]
     for seed in SEEDS[name]:
         with contextlib.suppress(WireError):
@@ -63,5 +69,5 @@ def test_damaged_bytes(name: str, seed: int, edits: list[tuple[int, int, bytes]]
 
 
 @pytest.mark.parametrize(("name", "data"), FOUND, ids=lambda value: value if isinstance(value, str) else "")
-def test_what_was_found(name: str, data: bytes) -> None:
-    PARSERS[name](data)
+def test_what_was_found_is_refused(name: str, data: bytes) -> None:
+    assert not PARSERS[name](data)

@@ -105,7 +105,7 @@ def try_page(folder: Path) -> tuple[str, str]:
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as page:
         until(lambda: page.get("/readyz").is_success, "the monitor", 60)
         for path in (*paths, "/stream", "/output", "/login", f"/runs?token={token}"):
-            for headers in ({}, {"authorization": "Bearer "}, bearer | {"sec-fetch-site": "same-site"}):
+            for headers in ({}, {"authorization": "Bearer x"}, bearer | {"sec-fetch-site": "same-site"}):
                 assert page.get(path, headers=headers).status_code == 401
         assert page.get("/page/%2e%2e/runs").status_code == 404
         cookie = page.get("/login", headers=bearer).headers["set-cookie"]

@@ -18,6 +18,8 @@ import socket
 import struct
 import sys
 import tempfile
+import time
+import traceback
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -40,7 +42,7 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.core.checkpoint import manifest, restore
     from reknit.core.checkpoint.tensor_layout import Index
     from reknit.core.discovery import address, host_list, labels
-    from reknit.core.errors import ReknitError
+    from reknit.core.errors import MALFORMED, ReknitError
     from reknit.core.events import AREAS, Numbers
     from reknit.core.nats_connection import stored_message
     from reknit.core.security import authority, key_file
@@ -57,16 +59,18 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.worker.state.tracked import Tracked
     from reknit.worker.torchrun_script.collectives.collective_input_exchange import numbers_of, tensor_of
 
-PARSERS: dict[str, Callable[[bytes], None]] = {}
+PARSERS: dict[str, Callable[[bytes], bool]] = {}  # True: it was accepted
 SEEDS: dict[str, tuple[bytes, ...]] = {}
 FOLDER = Path(tempfile.mkdtemp(prefix="reknit-fuzz-"))
 atexit.register(shutil.rmtree, FOLDER, ignore_errors=True)
 
 
 def add(name: str, parse: Callable[[bytes], object], *seeds: bytes, raises: tuple[type[Exception], ...] = ()) -> None:
-    def run(data: bytes) -> None:
+    def run(data: bytes) -> bool:
         with contextlib.suppress(ReknitError, *raises):
             parse(data)
+            return True
+        return False
 
     PARSERS[name], SEEDS[name] = run, seeds
 
@@ -152,10 +156,11 @@ def records(data: bytes) -> None:
 
 def gossip(data: bytes) -> None:
     seal = Seal("s")
-    for counter in (bytes([127] * 8), xxhash.xxh64_digest(data)):
-        said = b"RKG2" + bytes(16) + counter + data
-        seal.open(said + seal._tags(said)[0])
-    seal.open(data)
+    first, older = (b"RKG2" + bytes(16) + counter + data for counter in (b"\xff" * 8, xxhash.xxh64_digest(data)))
+    seal.open(first + seal._tags(first)[0])
+    for datagram in (older + seal._tags(older)[0], b"RKGR" + data):
+        with contextlib.suppress(ReknitError):
+            seal.open(datagram)
 
 
 add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHORITY: OFFER}}))
@@ -201,7 +206,7 @@ for url, answer in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
 }.items():
-    add(url, lambda data, url=url: cloud_notices.notice(url, text(data), "m"), answer, raises=(ValueError,))
+    add(url, lambda data, url=url: cloud_notices.notice(url, text(data), "m"), answer, raises=MALFORMED)
 
 # --------------------------------------------------------------------------------------------------------- from disks
 
@@ -233,6 +238,11 @@ def skeleton(data: bytes) -> None:
     state_dicts.state_dicts(restore.Restored(RESTORED.manifest, layout, RESTORED.memory))
 
 
+def state(data: bytes) -> None:
+    layout = msgspec.structs.replace(LAYOUT, skeleton=data)
+    serialization.load(Tracked(model=torch.nn.BatchNorm1d(2)), layout, RESTORED.memory)
+
+
 def hashed_manifest(data: bytes) -> None:
     manifest.decode_manifest(b'{"hash":"%s","manifest":%s}' % (xxhash.xxh3_128_hexdigest(data).encode(), data))
 
@@ -253,6 +263,7 @@ add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
 add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
 add("chunk", lambda data: checkpoint(header=data), CHUNK)
 add("skeleton", skeleton, LAYOUT.skeleton)
+add("state", state, LAYOUT.skeleton, raises=MALFORMED)  # as the script's own load_state_dict may
 add("weights index", weights_index, b'{"weight_map": {"w": "m.safetensors"}}')
 add("key", key, KEY.read_bytes())
 add("endpoint", lambda data: home.read_endpoint(file("endpoint.json", data)), b'{"url": "nats://a:1", "replicas": 1}')
@@ -267,17 +278,31 @@ add(
     b'nnodes = "1:2"\nslots = 8\ngrace = 1.5\nlabels = {a = "b"}',
 )
 add("spans", lambda data: trace._read(file("spans", data)), b'{"trace":"a","span":"b","name":"c","start":1,"end":2}')
-add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb slots=3 # c\n[::1]:1")
+add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb # c\n[::1]:1")
 add("labels", lambda data: labels.speed_of(labels.parse(text(data))), b"rack=a,speed=1.5")
 add("address", lambda data: address.split(text(data)), b"[::1]:80", raises=(ValueError,))
 add("goal", lambda data: scaling_goal.parse(text(data)), b"act,efficiency=0.8,deadline=6h", raises=(ValueError,))
 
+
+def fuzz(data: bytes) -> None:
+    """Keep what is found, once for each place, and go on: one find must not end the hour."""
+    name, began = list(PARSERS)[sum(data[:1]) % len(PARSERS)], time.process_time()
+    try:
+        PARSERS[name](data[1:])
+        assert time.process_time() - began < 2, "seconds for one input"
+    except Exception as error:  # noqa: BLE001
+        at = traceback.extract_tb(error.__traceback__)[-1]
+        found = Path(f"{corpus}-found-{Path(at.filename).stem}-{at.lineno}-{type(error).__name__}")
+        if not found.exists():
+            found.write_text(f"{(name, data[1:])!r}\n{traceback.format_exc()}", errors="replace")
+
+
 if __name__ == "__main__":
-    corpus, parsers = Path(sys.argv[1]), list(PARSERS.values())
+    corpus = Path(sys.argv[1])
     corpus.mkdir(parents=True, exist_ok=True)
     for number, seeds in enumerate(SEEDS.values()):
         for i, seed in enumerate(seeds):
             (corpus / f"seed-{number}-{i}").write_bytes(bytes([number]) + seed)
     limits = ["-max_len=8192", "-rss_limit_mb=1500", "-print_final_stats=1", f"-artifact_prefix={corpus}-"]
-    atheris.Setup([*sys.argv, *limits], lambda data: data and parsers[data[0] % len(parsers)](data[1:]))
+    atheris.Setup([*sys.argv, *limits], fuzz)
     atheris.Fuzz()

@@ -143,13 +143,13 @@ class Fetcher:
                 raise NoStateTravels(str(answer["never"]))
             if "cannot" in answer:
                 raise Broken(str(answer["cannot"]))
-            layout, size = bytes(answer["layout"]), int(answer["size"])
+            layout, size = b"" + answer["layout"], int(answer["size"])
             memory = memoryview(anonymous(size))[:size]
             digest = xxhash.xxh3_128(layout)
             peer_connection.receive_into(sock, memory, digest.update)
             if peer_connection.receive(sock)["hash"] != digest.digest():
                 raise Broken("the bytes do not fit their hash")
-            ledger, script = bytes(answer["ledger"]), bytes(answer["script"])
+            ledger, script = b"" + answer["ledger"], b"" + answer["script"]
             return StateCopy(int(answer["step"]), int(answer["chain"]), layout, memory, ledger, script)
 
     def _given_up(self) -> bool:

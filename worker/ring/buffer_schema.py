@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Sequence
 
 from reknit.core import msgpack_codec
-from reknit.core.errors import ReknitError, WireError
+from reknit.core.errors import MALFORMED, ReknitError, WireError
 
 GRADIENT = "gradient"
 
@@ -38,9 +38,9 @@ def pack(items: Sequence[Item]) -> bytes:
 def unpack(data: bytes) -> tuple[Item, ...]:
     """Decode `pack`. Raises WireError: the bytes do not fit."""
     try:
-        plain = msgpack_codec.unpack(zlib.decompress(data)) if data else []
+        plain = msgpack_codec.unpack(msgpack_codec.inflate(data)) if data else []
         return tuple(Item(str(n), str(d), tuple(map(int, s)), str(h)) for n, d, s, h in plain)
-    except (zlib.error, TypeError, ValueError) as error:
+    except MALFORMED as error:
         raise WireError(f"the contents of a flat buffer do not fit: {error}") from error
 
 

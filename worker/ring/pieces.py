@@ -13,7 +13,7 @@ from typing import Literal
 import numpy as np
 
 from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
+from reknit.core.errors import MALFORMED, WireError
 from reknit.worker.links.frames import LARGE, LARGE_PIECE, PIECE
 from reknit.worker.state.large_buffers import Buffer, anonymous
 
@@ -83,8 +83,8 @@ class Shape:
         """Decode `encode`. Raises WireError: the bytes do not fit."""
         try:
             sections, holds = msgpack_codec.unpack(data)
-            shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), int(g)) for d, a, b, g in sections), bytes(holds))
-        except (TypeError, ValueError, KeyError) as error:
+            shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), int(g)) for d, a, b, g in sections), b"" + holds)
+        except MALFORMED as error:
             raise WireError(f"the shape of a flat buffer does not fit: {error}") from error
         ends = [0, *(s.end for s in shape.sections)]
         if any(s.start != end or s.end < s.start for s, end in zip(shape.sections, ends, strict=False)):

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from reknit.core import msgpack_codec
+from reknit.core.errors import parsing
 from reknit.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named
 
 
@@ -23,14 +24,16 @@ def to_bytes(value: Any, what: str) -> bytes:
     return msgpack_codec.pack([Encoder(take).encode(value, what), tensors])
 
 
+@parsing("a value")
 def from_bytes(data: bytes) -> Any:
     """Return the value with fresh tensors, in the memory of the processor; a `WireError` if these are no such bytes."""
     coded, tensors = msgpack_codec.unpack(data)
 
     def fresh(number: int) -> torch.Tensor:
         dtype, shape, raw = tensors[number]
+        tensors[number] = None  # each has one place: named a million times it would fill the memory
         if not raw:
-            return torch.empty(shape, dtype=dtype_named(dtype), device="cpu")
-        return torch.frombuffer(bytearray(raw), dtype=torch.uint8).view(dtype_named(dtype)).reshape(shape)
+            return torch.empty(0, dtype=dtype_named(dtype), device="cpu").reshape(shape)
+        return torch.frombuffer(bytearray(memoryview(raw)), dtype=torch.uint8).view(dtype_named(dtype)).reshape(shape)
 
     return decode(coded, fresh)

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import MALFORMED, UsageError
 from reknit.core.events import Event, JobStopAsked
 from reknit.core.status import validate_request
 from reknit.core.status.status import Status
@@ -55,7 +55,7 @@ def read(body: bytes) -> Asked:
     """Read a request's body; a UsageError if it is none."""
     try:
         return msgspec.json.decode(body, type=Asked)
-    except msgspec.MsgspecError as error:
+    except MALFORMED as error:
         raise UsageError(f"not understood: {error}") from error
 
 

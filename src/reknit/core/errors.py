@@ -7,6 +7,12 @@ interrupted, 143 terminated.
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
+MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError)
+"""What code runs into that reads foreign data of another form than it expects, or nested too deep."""
+
 
 class ReknitError(Exception):
     """Base of all errors that reknit raises on purpose.
@@ -84,3 +90,12 @@ class StoreUnreachable(ReknitError):
     """The object store with the checkpoints does not answer, or refuses us: nothing is known of what lies there."""
 
     exit_code = 75
+
+
+@contextlib.contextmanager
+def parsing(what: str) -> Iterator[None]:
+    """Turn `MALFORMED` into a WireError; also as a decorator."""
+    try:
+        yield
+    except MALFORMED as error:
+        raise WireError(f"{what} does not fit ({type(error).__name__}: {error})") from error

@@ -54,7 +54,7 @@ def decode(data: bytes | memoryview, kind: type[T] | Any) -> T:
     try:
         # in one go, a tenth of the time: services hear thousands of heartbeats a second
         result = _decoder(kind).decode(data)  # type: ignore[arg-type]  # every type is hashable
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         result = typed(unpack(data), kind)  # text that is no UTF-8, or an error in our words
     return result
 

@@ -41,7 +41,10 @@ def from_json(data: bytes | str, kind: type[T]) -> T:
     Raises:
         ValueError: not JSON, or not such a struct; the text names the place.
     """
-    plain: Any = json.loads(data)
+    try:
+        plain: Any = json.loads(data)
+    except RecursionError:
+        raise ValueError("it is nested too deep") from None
     return msgspec.convert(plain, kind)
 
 

@@ -16,6 +16,7 @@ import datetime
 import enum
 import functools
 import math
+import operator
 import pathlib
 import sys
 from collections.abc import Callable, Iterable
@@ -172,9 +173,9 @@ def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.
     if dtype.kind in "OV":
         raise WireError(f"arrays of dtype {name} do not travel")
     raw = tensor(number).numpy()
-    array: np.ndarray[Any, Any] = np.empty(shape, dtype)
-    if array.nbytes != raw.nbytes:
+    if math.prod(map(operator.index, shape)) * dtype.itemsize != raw.nbytes or not dtype.itemsize:
         raise WireError(f"array of dtype {name} and shape {shape} does not fit {raw.nbytes} bytes")
+    array: np.ndarray[Any, Any] = np.empty(shape, dtype)
     if array.nbytes:
         array.reshape(-1).view(np.uint8)[...] = raw
     return array
@@ -213,7 +214,7 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     "i": lambda rest, _: int(rest[0]),
     "u": lambda rest, _: rest[0].decode("utf-8", "surrogatepass"),
     "x": lambda rest, _: complex(rest[0], rest[1]),
-    "b": lambda rest, _: bytearray(rest[0]),
+    "b": lambda rest, _: bytearray(memoryview(rest[0])),
     "T": lambda rest, tensor: tensor(rest[0]),
     "N": _decode_array,
     "n": _decode_scalar,
@@ -278,7 +279,7 @@ def _encode_member(value: enum.Enum) -> list[Any] | None:
 def _enumeration(module: str, name: str) -> Any:
     found: Any = sys.modules.get(module)  # nothing is imported for it: no code runs because a state says so
     for part in name.split("."):
-        found = getattr(found, part, None)
+        found = getattr(found, "__dict__", {}).get(part)  # a lazy module would import what it is asked for
     return found
 
 

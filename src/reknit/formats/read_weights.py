@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from reknit.core.checkpoint.local_copies import fetch
 from reknit.core.checkpoint.restore import read_checkpoint
-from reknit.core.errors import UsageError
+from reknit.core.errors import MALFORMED, UsageError
 
 from .state_dicts import of_modules, state_dicts
 from .weight_files import WeightFiles
@@ -40,7 +40,7 @@ def read_weights(found: WeightFiles) -> Groups:
     """
     try:
         groups = dict(_groups(_read(found)))
-    except (SafetensorError, RuntimeError, OSError, EOFError, ValueError, pickle.UnpicklingError) as error:
+    except (SafetensorError, OSError, EOFError, pickle.UnpicklingError, *MALFORMED) as error:
         first = str(error).partition("\n")[0]
         raise UsageError(
             f"no weights can be read from {found.path}: {first}",

@@ -17,7 +17,7 @@ from reknit.core import msgpack_codec
 from reknit.core.checkpoint.find_by_name import find, newest_job
 from reknit.core.checkpoint.restore import Restored, read_checkpoint
 from reknit.core.checkpoint.tensor_layout import Entry, Layout
-from reknit.core.errors import StateError, UsageError
+from reknit.core.errors import StateError, UsageError, parsing
 
 from .non_tensor_codec import decode, dtype_named
 from .weight_names import COUNT, without_wrapper
@@ -51,6 +51,7 @@ def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
     return state
 
 
+@parsing("the index of the checkpoint")
 def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict[str, Any], list[str]]:
     """Return the state dicts by name, as views of the checkpoint's memory, and what cannot be made here, with why."""
     layout, skeleton = restored.layout, msgpack_codec.unpack(restored.layout.skeleton)
@@ -106,6 +107,7 @@ def model_in(state: Mapping[str, Any], what: str) -> str:
     )
 
 
+@parsing("the index of the checkpoint")
 def of_modules(layout: Layout) -> list[Entry]:
     """What a state holds of modules: parameters and buffers, without the moments of optimizers."""
     places = msgpack_codec.unpack(layout.skeleton)["places"]
@@ -114,6 +116,7 @@ def of_modules(layout: Layout) -> list[Entry]:
     return [one for n, one in enumerate(layout.entries) if n in numbers or one.path.startswith(extra)]
 
 
+@parsing("the index of the checkpoint")
 def configurations(layout: Layout) -> Mapping[str, Mapping[str, str]]:
     """What `model_config.config_files` gave for each module, by the module's name."""
     found: Mapping[str, Mapping[str, str]] = msgpack_codec.unpack(layout.skeleton).get("configurations", {})

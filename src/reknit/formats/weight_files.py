@@ -12,7 +12,7 @@ import xxhash
 from reknit.core.checkpoint.find_by_name import look, newest_job
 from reknit.core.checkpoint.manifest import MANIFEST, hash_file
 from reknit.core.checkpoint.storage_interface import Folder, is_address
-from reknit.core.errors import UsageError
+from reknit.core.errors import MALFORMED, UsageError
 from reknit.core.wording import some
 
 Form = Literal["reknit", "safetensors", "torch", "dcp"]
@@ -71,7 +71,9 @@ def _parts(folder: Path, found: list[Path]) -> tuple[Path, ...]:
         raise UsageError(f"{folder} has several files with weights: {there}", hint="name the one that is meant")
     try:
         names = sorted(set(json.loads(indexes[0].read_bytes())["weight_map"].values()))
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        if any(Path(name).is_absolute() or ".." in Path(name).parts or len(name.encode()) > 255 for name in names):
+            raise ValueError("it names what is no file of its folder")
+    except MALFORMED as error:
         raise UsageError(f"{indexes[0]} is no index of weights ({error})") from error
     gone = [name for name in names if not (folder / name).is_file()]
     if gone:

@@ -18,6 +18,7 @@ import xxhash
 
 from reknit.core.bus.bus import Received
 from reknit.core.bus.bus_thread import BusThread
+from reknit.core.errors import parsing
 from reknit.core.events import CheckpointRestored, CollectivesGiven, GivenByRank, Numbers
 from reknit.formats.non_tensor_codec import dtype_name, dtype_named
 from reknit.worker.evaluation.score_exchange import beginning
@@ -250,9 +251,10 @@ def numbers_of(tensor: torch.Tensor) -> Numbers:
     return Numbers(dtype=dtype_name(tensor.dtype), shape=tuple(tensor.shape), data=_bytes(tensor).tobytes())
 
 
+@parsing("a tensor of a collective")
 def tensor_of(numbers: Numbers) -> torch.Tensor:
     """Undo `numbers_of`."""
     dtype = dtype_named(numbers.dtype)
     if not numbers.data:
-        return torch.empty(numbers.shape, dtype=dtype, device="cpu")
+        return torch.empty(0, dtype=dtype, device="cpu").reshape(numbers.shape)
     return torch.frombuffer(bytearray(numbers.data), dtype=torch.uint8).view(dtype).reshape(numbers.shape)

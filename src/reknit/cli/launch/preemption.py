@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.error import HTTPError
 from urllib.parse import urljoin
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import MALFORMED, UsageError
 
 from . import cloud_notices
 
@@ -69,7 +69,7 @@ class Notices:
             if cloud_notices.is_azure(url) and not self._machine:
                 self._machine = _get(urljoin(url, _AZURE_NAME))
             said = cloud_notices.notice(url, answer, self._machine) if (answer := _get(url, _token(url))) else ""
-        except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError) as error:  # or odd answers
+        except (OSError, HTTPException, *MALFORMED) as error:  # or odd answers
             if url not in self._deaf:
                 self._say(f"{url} does not answer as a metadata service: its notice would not be heard ({error})", True)
             self._deaf.add(url)

@@ -23,7 +23,7 @@ import msgspec
 import xxhash
 
 from reknit.core.atomic_file import DurableFile
-from reknit.core.errors import CheckpointError
+from reknit.core.errors import MALFORMED, CheckpointError
 from reknit.core.events import Part, Terms
 
 from .commit_order import missed
@@ -183,7 +183,7 @@ def decode_manifest(data: bytes) -> Manifest:
         if xxhash.xxh3_128_hexdigest(body) != envelope.hash:
             raise CheckpointError(f"{MANIFEST} does not have its hash")
         manifest = msgspec.json.decode(body, type=Manifest)
-    except msgspec.MsgspecError as error:
+    except MALFORMED as error:
         raise CheckpointError(f"{MANIFEST} is torn or damaged ({error})") from error
     if manifest.format != FORMAT:
         raise CheckpointError(f"{MANIFEST} has format {manifest.format}, known here is {FORMAT}")

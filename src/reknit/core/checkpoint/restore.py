@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import xxhash
 
-from reknit.core.errors import CheckpointError, ReknitError
+from reknit.core.errors import MALFORMED, CheckpointError, ReknitError
 
 from .manifest import Manifest, StoredFile, check_file, read_manifest
 from .newest import newest
@@ -55,6 +55,8 @@ def read_index(path: Folder) -> tuple[Manifest, Index]:
         raise CheckpointError(f"{path.name}/{manifest.index.file}: {error}") from error
     if index.chunks != len(manifest.chunks):
         raise CheckpointError(f"{path.name}: its index has {index.chunks} chunks, its manifest {len(manifest.chunks)}")
+    if not 0 <= index.layout.total <= sum(chunk.bytes for chunk in manifest.chunks):
+        raise CheckpointError(f"{path.name}: its index has {index.layout.total} bytes, its chunks do not")
     return manifest, index
 
 
@@ -85,7 +87,7 @@ def _tensor(data: bytes, size: int, name: str) -> memoryview:
     begin = 8 + int.from_bytes(data[:8], "little")
     try:
         offsets = json.loads(data[8:begin])["flat"]["data_offsets"]
-    except (ValueError, KeyError, TypeError) as error:
+    except MALFORMED as error:
         raise CheckpointError(f"{name} has a damaged header") from error
     if offsets != [0, size] or len(data) != begin + size:
         raise CheckpointError(f"{name} holds the bytes {offsets}, not [0, {size}]")

@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from reknit.core.errors import Unauthorized, UsageError
+from reknit.core.errors import MALFORMED, Unauthorized, UsageError
 
 Role = Literal["service", "agent", "reader"]
 """Of a key. That of an agent also lets its workers in, as workers."""
@@ -100,8 +100,11 @@ def read_key(path: str) -> Key:
     """Read a key file; while it is being copied over, what it held before. UsageError: it never held a key."""
     try:
         with Path(path).open("rb") as file:
-            _last_read[path] = msgspec.json.decode(file.read(_LARGEST), type=Key)
-    except (OSError, ValueError, RecursionError) as error:
+            key = msgspec.json.decode(file.read(_LARGEST), type=Key)
+        for one in key.credentials:
+            tls_context(one.identity, one.authority)
+        _last_read[path] = key
+    except (OSError, *MALFORMED) as error:
         if path not in _last_read:
             raise UsageError(
                 f"the key file {path} cannot be read: {getattr(error, 'strerror', error)}",
@@ -127,5 +130,5 @@ def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl
         context.num_tickets = 0  # a session that is resumed shows no certificate
     with os.fdopen(os.memfd_create("reknit-key"), "wb", buffering=0) as file:  # `ssl` takes keys from files only
         file.write(identity.encode())
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # never asked for at a terminal
     return context

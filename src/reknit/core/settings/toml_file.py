@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import MALFORMED, UsageError
 from reknit.core.wording import did_you_mean
 
 FILE = "reknit.toml"
@@ -39,7 +39,7 @@ def _toml(file: Path) -> dict[str, Any]:
         return tomllib.loads(file.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"{file} cannot be read: {error}") from error
-    except tomllib.TOMLDecodeError as error:
+    except MALFORMED as error:
         raise UsageError(f"{file} is not valid TOML: {error}") from error
 
 

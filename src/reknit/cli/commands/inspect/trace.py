@@ -13,6 +13,7 @@ import typer
 from reknit.cli import options, output
 from reknit.cli.app import app, verb
 from reknit.cli.job_reader import folder_of
+from reknit.core.errors import MALFORMED
 from reknit.core.settings import kinds
 from reknit.core.settings.home import Home, JobFolder
 
@@ -123,7 +124,7 @@ def _read(file: Path) -> list[Span]:
                     reason=plain.get("reason", ""),
                 )
             )
-        except (ValueError, KeyError, TypeError):
+        except MALFORMED:
             continue  # the last line of a process that was killed may be torn
     return spans
 
