@@ -71,7 +71,7 @@ def test_three_machines_with_a_rotation_and_a_death_give_the_bits_of_a_calm_open
     copy_keys(place, "rotate", "--finish")
     assert "replaced by a rotation" in place.call("status", "--nats", "lost.json", code=77).shown
     assert "forbids" in place.call("stop", "--nats", "anna.json", code=77).shown
-    for verb in (["nodes"], ["events"], ["alerts"], ["registry"], ["shards", "ls"], ["checkpoints", "ls"]):
+    for verb in (["nodes"], ["events"], ["alerts"], ["registry", "ls"], ["shards", "ls"], ["checkpoints", "ls"]):
         assert "forbids" not in place.call(*verb, "--nats", "anna.json", env=on(place, "anna")).shown
     assert (active(), place.json("world", "--history", "--nats", "lab.json")) == (before, worlds)
     os.kill(before["b-0"], signal.SIGKILL)

@@ -14,6 +14,7 @@ from torch.distributed import distributed_c10d
 
 from reknit.core.errors import StateError
 from reknit.worker.state.value_bytes import from_bytes, to_bytes
+from reknit.worker.torchrun_script.ranks import Rank
 
 _TORCH = vars(distributed_c10d)
 
@@ -36,6 +37,16 @@ def forbid_pickle() -> None:
     _TORCH.update(_pickler=_AsData, _unpickler=_AsData)
 
 
+def _plain(value: Any) -> Any:
+    """With numbers in place of the ranks that the script was given."""
+    kind = type(value)
+    if kind is dict:
+        return {_plain(key): _plain(item) for key, item in value.items()}
+    if kind in (list, tuple, set):
+        return kind(map(_plain, value))
+    return value.__reduce__()[1][0] if kind is Rank else value
+
+
 class _AsData:
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -43,7 +54,7 @@ class _AsData:
     def dump(self, value: Any) -> None:
         items = value if type(value) is list else [value]
         spaces = [i for i, item in enumerate(items) if type(item) is Namespace]
-        plain = [vars(item) if type(item) is Namespace else item for item in items]
+        plain = [_plain(vars(item) if type(item) is Namespace else item) for item in items]
         try:
             self._file.write(to_bytes((plain, spaces, items is value), "an object for other processes"))
         except StateError as error:
