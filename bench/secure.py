@@ -3,6 +3,8 @@
 throughput   samples a second, 4 workers, the transformer of 25 M (throughput.py); bar 0.9. Without shared memory,
              so that each byte of each link is encrypted, as between machines
 recovery     median seconds from a worker's SIGKILL to the next committed step (recovery.py); bar 1.5
+
+Exit status 1 if one misses its bar.
 """
 
 from __future__ import annotations

@@ -22,15 +22,15 @@ import argparse, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 said, ranks = [argparse.Namespace(lr=0.1 + dist.get_rank())], [None, None]
 dist.broadcast_object_list(said, 0)
-dist.all_gather_object(ranks, {"rank": dist.get_rank()})
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=said[0].lr)
 data = torch.ones(32, 4)
 for x in torch.utils.data.DataLoader(data, 4, sampler=torch.utils.data.DistributedSampler(data)):
     optimizer.zero_grad()
+    dist.all_gather_object(ranks, {"rank": dist.get_rank(), "x": "x" * (9 * dist.get_rank())})
     model(x).sum().backward()
     optimizer.step()
-print(said, ranks, dist.distributed_c10d._unpickler.__name__)
+print(said, [(one["rank"], len(one["x"])) for one in ranks], dist.distributed_c10d._unpickler.__name__)
 """
 
 
@@ -85,7 +85,7 @@ def test_three_machines_with_a_rotation_and_a_death_give_the_bits_of_a_calm_open
 def test_a_script_for_torchrun_sends_its_objects_as_data_and_its_page_asks_for_the_token(place: Place) -> None:
     place.call("secure", "init")
     run = place.call("run", "--job", "t", "--nproc-per-node", "2", str(place.script("s.py", OBJECTS)), within=120)
-    assert "[Namespace(lr=0.1)] [{'rank': 0}, {'rank': 1}] _AsData" in run.shown
+    assert "[Namespace(lr=0.1)] [(0, 0), (1, 9)] _AsData" in run.shown
     page = place.start("page")
     page.until("Ctrl-C")
     page.until("http://")

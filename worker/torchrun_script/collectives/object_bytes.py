@@ -14,7 +14,7 @@ from torch.distributed import distributed_c10d
 
 from reknit.core.errors import StateError
 from reknit.worker.state.value_bytes import from_bytes, to_bytes
-from reknit.worker.torchrun_script.ranks import Rank
+from reknit.worker.torchrun_script.ranks import Answer, Rank
 
 _TORCH = vars(distributed_c10d)
 
@@ -44,7 +44,7 @@ def _plain(value: Any) -> Any:
         return {_plain(key): _plain(item) for key, item in value.items()}
     if kind in (list, tuple, set):
         return kind(map(_plain, value))
-    return value.__reduce__()[1][0] if kind is Rank else value
+    return int(value) if kind is Rank else bool(value) if kind is Answer else value
 
 
 class _AsData:
