@@ -18,7 +18,7 @@ _EVENTS = {
         "evaluation": "part finished differs given",
         "job": "inexact doubted",
         "results": "given",
-        "ring": "broken linked recovered",
+        "ring": "broken linked recovered repaired",
         "shards": "committed order not_finite",
         "work": "reported",
         "worker": "registered failed leasing leaving caught_up finished diverged",
