@@ -20,17 +20,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 OBJECTS = """
 import argparse, torch, torch.distributed as dist
 dist.init_process_group("gloo")
-said, ranks = [argparse.Namespace(lr=0.1 + dist.get_rank())], [None, None]
+said = [argparse.Namespace(lr=0.1 + dist.get_rank())]
 dist.broadcast_object_list(said, 0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=said[0].lr)
 data = torch.ones(32, 4)
 for x in torch.utils.data.DataLoader(data, 4, sampler=torch.utils.data.DistributedSampler(data)):
     optimizer.zero_grad()
-    dist.all_gather_object(ranks, {"rank": dist.get_rank(), "x": "x" * (9 * dist.get_rank())})
     model(x).sum().backward()
     optimizer.step()
-print(said, [(one["rank"], len(one["x"])) for one in ranks], dist.distributed_c10d._unpickler.__name__)
+def gathered():
+    ranks = [None, None]
+    dist.all_gather_object(ranks, {"rank": dist.get_rank(), "x": "x" * (9 * dist.get_rank())})
+    return [(one["rank"], len(one["x"])) for one in ranks]
+print(said, gathered(), dist.distributed_c10d._unpickler.__name__)
 """
 
 
