@@ -16,13 +16,15 @@ import tempfile
 import time
 from pathlib import Path
 
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 from reknit.core.security import authority
 from reknit.core.security.key_file import NODE_NAME, Credentials, key_path, read_key, tls_context
 from reknit.worker.links.encrypted_socket import EncryptedSocket
 from reknit.worker.links.frames import LARGE_PIECE
 
-WAYS = ("plain", "ours", "ssl", "ktls")
-PIECES = 1000
+WAYS = ("plain", "ours", "aes_gcm", "ssl", "ktls")
+PIECES = 600
 TCP_ULP, SOL_TLS, TLS_TX, TLS_RX, TLS_1_3, AES_GCM_256 = 31, 282, 1, 2, 0x0304, 52  # linux/tls.h
 
 
@@ -30,7 +32,13 @@ def wrapped(sock: socket.socket, way: str, mine: Credentials, *, sends: bool) ->
     if way == "ssl":
         context = tls_context(mine.identity, mine.authority, server=sends)
         return context.wrap_socket(sock, sends, server_hostname=None if sends else NODE_NAME)
-    return EncryptedSocket(sock, bytes(32), bytes(32)) if way == "ours" else sock
+    if way in ("ours", "aes_gcm"):
+        sock = EncryptedSocket(sock, bytes(16), bytes(16))
+    if way == "aes_gcm":  # the same records with the cipher of `cryptography`, whose tag is half as long
+        gcm, parts = AESGCM(bytes(16)), vars(sock)
+        parts["_out"].encrypt = lambda plain, record: gcm.encrypt_into(bytes(12), plain, None, record[:-16])
+        parts["_in"].decrypt = lambda record, plain: gcm.decrypt_into(bytes(12), record[:-16], None, plain)
+    return sock
 
 
 def send(sock: socket.socket, way: str, mine: Credentials) -> None:
@@ -71,7 +79,7 @@ def main() -> int:
     rounds = [{way: speed(way, mine) for way in WAYS} for _ in range(5)]
     found = {way: rounds[0][way] and round(statistics.median(one[way] for one in rounds)) for way in WAYS}
     print(json.dumps({"mb_per_s": found}) if args.json else found)
-    return int(max(found["ssl"], found["ktls"] or 0) > 1.1 * found["ours"])
+    return int(max(found["aes_gcm"], found["ssl"], found["ktls"] or 0) > 1.1 * found["ours"])
 
 
 if __name__ == "__main__":

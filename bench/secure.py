@@ -40,7 +40,7 @@ def samples_per_s(secured: bool) -> list[float]:
             authority.create(Home(home).secure)
         return ["--no-lanes"]
 
-    setting = throughput.Setting("transformer", 4, 4, 2.0, throughput.SECONDS["transformer"])
+    setting = throughput.Setting("transformer", 4, 4, 2.0, 12.0)
     return [throughput.turn("reknit", setting, prepare)["samples_per_s"]]
 
 

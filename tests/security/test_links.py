@@ -17,7 +17,7 @@ from reknit.core.security import authority
 from reknit.gossip.packets.codec import Rejected
 from reknit.gossip.packets.message import Packet
 from reknit.worker.agent.cluster.gossiping import Gossiping
-from reknit.worker.links import encrypted_socket, listener
+from reknit.worker.links import listener
 from reknit.worker.links.connect_neighbours import link_next, take_previous
 from reknit.worker.links.encrypted_socket import RECORD, EncryptedSocket
 from reknit.worker.links.frames import Kind
@@ -27,7 +27,7 @@ from reknit.worker.links.peer_authentication import Hello
 from support.keys import JOB, Keys, Tap
 from support.parsers import SEEDS
 
-ONE, TWO = b"1" * 32, b"2" * 32
+ONE, TWO = b"1" * 16, b"2" * 16
 WORDS = b"the weights of the model "
 
 
@@ -52,8 +52,7 @@ def linked(a: MutualTls, b: MutualTls, *, lanes: bool = False, held: int = 0) ->
 
 
 @pytest.mark.parametrize(("a", "b", "lanes"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)])
-def test_frames_arrive_and_can_be_read_on_the_wire_only_if_both_want_that(keys: Keys, a, b, lanes, monkeypatch) -> None:
-    monkeypatch.setattr(encrypted_socket, "RECORDS_PER_KEY", 3)
+def test_frames_arrive_and_can_be_read_on_the_wire_only_if_both_want_that(keys: Keys, a, b, lanes) -> None:
     # all are sent before one is read: more than the kernel takes, so sends stop in the middle of records
     payloads = [b"", WORDS, WORDS * 4000, *(os.urandom(size) for size in (RECORD - 40, RECORD + 1, 40 * RECORD, 1))]
     with linked(MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), lanes=lanes) as (left, right, tap):

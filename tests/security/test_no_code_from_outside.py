@@ -41,6 +41,15 @@ def test_weights_to_begin_with(tmp_path: Path) -> None:
     assert not evil.sign.exists()
 
 
+def test_a_true_distributed_checkpoint_is_still_read(tmp_path: Path) -> None:
+    from torch.distributed import checkpoint
+
+    checkpoint.save(
+        {"model": {"w": torch.ones(1, dtype=torch.bfloat16)}, "step": 3}, checkpoint_id=tmp_path, no_dist=True
+    )
+    assert {"w": 1} in read_weights(weight_files(str(tmp_path))).values()
+
+
 def test_objects_of_collectives(tmp_path: Path, monkeypatch) -> None:
     for name in ("_pickler", "_unpickler"):
         monkeypatch.setitem(object_bytes._TORCH, name, object_bytes._TORCH[name])

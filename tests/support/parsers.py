@@ -150,7 +150,7 @@ def records(data: bytes) -> None:
     theirs, ours = socket.socketpair()
     with theirs:
         theirs.sendall(data[:60_000])
-    with EncryptedSocket(ours, bytes(32), bytes(32)) as sock:
+    with EncryptedSocket(ours, bytes(16), bytes(16)) as sock:
         assert not sock.recv(9), "forged without the key"
 
 
@@ -180,7 +180,7 @@ add(
     codec.pack({"nonce": b"n", "proof": b"p", "door": "d"}),
     codec.pack({"refused": "no"}),
 )
-add("records", records, struct.pack("<II", 1, 1) + bytes(17), raises=(OSError,))
+add("records", records, struct.pack("<II", 1, 1) + bytes(33), raises=(OSError,))
 add(
     "frame",
     lambda data: frames.unpack(frames.seal(data.ljust(frames.HEADER.size)[: frames.HEADER.size])),

@@ -1,14 +1,15 @@
-"""A TCP socket whose bytes travel as records of AES-256-GCM: the length twice, the ciphertext, a tag of 16 bytes.
+"""A TCP socket whose bytes travel as records of AEGIS-128L: the length twice, the ciphertext, a tag of 32 bytes.
 
 Each direction of each connection has a key of its own (`mutual_tls`), and a record's nonce is its number, which is not
 sent: one that is changed, left out, repeated, sent back or taken from another connection does not open. Why not TLS's
-own records: they hold 16 KiB, and `ssl` returns to Python for each (`bench/ciphers.py`).
+own records: they hold 16 KiB, and `ssl` returns to Python for each.
+Why not AES-GCM: it takes three times the processor time (`bench/ciphers.py`).
 """
 
 from __future__ import annotations
 
 import errno
-import hmac
+import importlib
 import socket
 import struct
 from collections.abc import Iterable
@@ -16,10 +17,9 @@ from typing import Any
 
 RECORD = 1 << 20
 """Most bytes of plaintext in a record: the largest piece of the ring fits."""
-RECORDS_PER_KEY = 1 << 14
-"""A link may stand for a month, and AES-GCM is good for some hundred GiB a key (RFC 8446, 5.5)."""
+KEY = 16  # bytes
 _LENGTH = struct.Struct("<II")  # twice: with one wrong bit in it the receiver would wait for ever
-_TAG = 16
+_TAG = 32
 _NOTHING = memoryview(b"")
 
 
@@ -27,18 +27,32 @@ class _Direction:
     """Keys, nonces and room for the records of one direction."""
 
     def __init__(self, key: bytes) -> None:
+        if len(key) != KEY:
+            raise ValueError(f"a key of {len(key)} bytes")
+        # libsodium itself, for PyNaCl's functions copy each message three times; late, for only who has keys needs it
+        sodium = importlib.import_module("nacl._sodium")
+        self._lib, self._at, self._null = sodium.lib, sodium.ffi.from_buffer, sodium.ffi.NULL
+        self._lib.sodium_init()
         self._key, self._count = key, 0
         self._room = _NOTHING
 
-    def next(self) -> tuple[Any, bytes]:
-        if self._count % RECORDS_PER_KEY == 0:
-            # here: who has no key does not wait for this import
-            from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
+    def encrypt(self, plain: memoryview, record: memoryview) -> None:
+        assert len(record) == len(plain) + _TAG
+        out, null = self._at(record, require_writable=True), self._null
+        self._lib.crypto_aead_aegis128l_encrypt(
+            out, null, self._at(plain), len(plain), null, 0, null, self._nonce(), self._key
+        )
 
-            self._cipher = AESGCM(hmac.digest(self._key, b"records", "sha256"))
-            self._key = hmac.digest(self._key, b"next", "sha256")
+    def decrypt(self, record: memoryview, plain: memoryview) -> bool:
+        assert len(record) == len(plain) + _TAG
+        out, null = self._at(plain, require_writable=True), self._null
+        return not self._lib.crypto_aead_aegis128l_decrypt(
+            out, null, null, self._at(record), len(record), null, 0, self._nonce(), self._key
+        )
+
+    def _nonce(self) -> bytes:
         self._count += 1
-        return self._cipher, self._count.to_bytes(12, "little")
+        return self._count.to_bytes(16, "little")
 
     def room(self, size: int) -> memoryview:
         if len(self._room) < size:
@@ -74,8 +88,7 @@ class EncryptedSocket(socket.socket):
                 if part := whole[: RECORD - self._taken]:
                     _LENGTH.pack_into(room, end, len(part), len(part))
                     begin, end = end + _LENGTH.size, end + _LENGTH.size + len(part) + _TAG
-                    cipher, nonce = self._out.next()
-                    cipher.encrypt_into(nonce, part, None, room[begin:end])
+                    self._out.encrypt(part, room[begin:end])
                     self._taken += len(part)
             self._unsent = room[:end]
         while self._unsent:
@@ -143,11 +156,8 @@ class EncryptedSocket(socket.socket):
         return True
 
     def _open(self, record: memoryview, into: memoryview) -> memoryview:
-        cipher, nonce = self._in.next()
-        try:
-            cipher.decrypt_into(nonce, record, None, into)
-        except Exception as error:  # InvalidTag, of a library that is imported late
-            raise self._refuse() from error
+        if not self._in.decrypt(record, into):
+            raise self._refuse()
         return into
 
     def _refuse(self) -> OSError:

@@ -21,10 +21,9 @@ from typing import Any
 from reknit.core.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
 from reknit.core.settings.child_process_env import RunContext
 
-from .encrypted_socket import EncryptedSocket
+from .encrypted_socket import KEY, EncryptedSocket
 from .peer_authentication import Connection, Refused, receive_message, send_message
 
-_KEY = 32
 _PLAIN, _ENCRYPTED = b"p", b"e"
 
 
@@ -53,9 +52,9 @@ class MutualTls:
         said = session.read(_ask(through, finished + session.write(_ENCRYPTED if self.encrypt else _PLAIN)).get("tls"))
         if said == _PLAIN and not self.encrypt:
             return sock
-        if len(said) != 2 * _KEY:
+        if len(said) != 2 * KEY:
             raise Refused("the peer has sent no keys for the link")
-        return EncryptedSocket(sock, said[:_KEY], said[_KEY:])
+        return EncryptedSocket(sock, said[:KEY], said[KEY:])
 
     def accept(self, sock: socket.socket) -> socket.socket:
         """Answer a dialer; one that is refused is told why."""
@@ -75,9 +74,9 @@ class MutualTls:
             with contextlib.suppress(OSError):
                 send_message(sock, {"refused": str(error)})
             raise
-        keys = secrets.token_bytes(2 * _KEY)
+        keys = secrets.token_bytes(2 * KEY)
         send_message(sock, {"tls": session.write(_PLAIN if plain else keys)})
-        return sock if plain else EncryptedSocket(sock, keys[_KEY:], keys[:_KEY])
+        return sock if plain else EncryptedSocket(sock, keys[KEY:], keys[:KEY])
 
     def _credentials(self) -> dict[str, Credentials]:
         return {hashlib.sha256(c.authority.encode()).hexdigest()[:16]: c for c in read_key(self.key_file).credentials}
