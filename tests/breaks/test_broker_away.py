@@ -1,4 +1,4 @@
-"""The broker is gone: steps go on, and what breaks meanwhile is mended once it is back.
+"""The broker is gone: steps go on, also after a death; what else breaks meanwhile is mended once it is back.
 
 All of it: `pytest -m slow tests/breaks/test_broker_away.py`. REKNIT_OUTAGE says how many seconds an outage lasts.
 """
@@ -141,6 +141,28 @@ def test_what_breaks_meanwhile_is_mended_once_it_is_back(run: Training, how: str
     run.whole(run.now())
     survivors = run.everybody - gone
     assert {w: run.worker(w) for w in survivors} == {w: pids[w] for w in survivors}
+
+
+@pytest.mark.parametrize("how", OUTAGES)
+def test_the_ring_is_closed_over_those_who_die_meanwhile(run: Training, how: str) -> None:
+    pids = {w: run.worker(w) for w in run.everybody}
+    generation, ring = run.world()["generation"], run.ring()
+    left, began = set(ring), run.now()
+    with OUTAGES[how](run):
+        for victim in (ring[0], ring[2]):  # the first has the ledger's records in its outbox
+            at = run.signal(signal.SIGKILL, pids[victim])
+            left.remove(victim)
+            run.goes_on(left, 5)
+            pause = max(run.longest_pause(w, at, run.now()) for w in left)
+            record(f"broker {how}, a worker dies, longest pause of a step", pause, level="hosts")
+        while run.now() < began + OUTAGE:
+            run.goes_on(left, 5)
+        assert run.generation(run.now()) == generation
+    run.whole(run.now())
+    run.event("ring.repaired", began, generation=generation, without=[ring[0]])
+    run.event("ring.repaired", began, generation=generation, without=[ring[0], ring[2]])
+    assert run.evicted(began) == {ring[0], ring[2]}
+    assert {w: run.worker(w) for w in left} == {w: pids[w] for w in left}
 
 
 def test_after_all_of_it_every_step_is_the_calm_runs(stage: Stage) -> None:

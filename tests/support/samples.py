@@ -54,6 +54,7 @@ from reknit.core.events import (
     RingBroken,
     RingLinked,
     RingRecovered,
+    RingRepaired,
     Scores,
     ShardResult,
     ShardsPlanned,
@@ -256,6 +257,7 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         roll_call_seconds=0.002,
         decision="slots 3 to 4 of n3-0: n1-0 takes 3, n2-0 takes 4",
     ),
+    RingRepaired(worker="n1-0", generation=3, without=("n2-0",), step=41, seconds=0.75),
     RingRecovered(worker="n1-0", generation=3, step=41, seconds=0.0625, computed_again=2),
     WorldChanged(
         generation=3,

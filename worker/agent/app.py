@@ -27,6 +27,7 @@ from . import procfs
 from .cleanup.dead_worker_processes import Remains
 from .cluster import name_conflict, worker_output
 from .cluster.contact import Contact
+from .cluster.death_notices import DeathNotices
 from .cluster.event_publisher import Telling
 from .cluster.gossiping import Gossiping
 from .cluster.log_memory import Remembered, remember
@@ -68,6 +69,7 @@ class Agent:
         self._memory = NodeMemory()
         self._lifelines = Lifelines(self._say)
         self._telling = Telling(context.node, context.run)
+        self._deaths = DeathNotices(context)
         self._letters: dict[str, str] = {}
         preset = PRESETS.get(context.gossip)  # none: it is off
         self._gossip = Gossiping(context.node, preset, secret=context.secret, changed=self._on_gossip)
@@ -105,6 +107,7 @@ class Agent:
                 self._say(f"the broker is away: {self._bus.unsent} events of this node were not told")
         finally:
             self._gossip.close()
+            self._deaths.close()
             beginning.cancel()
             if beating is not None:
                 beating.cancel()
@@ -220,6 +223,8 @@ class Agent:
             self._letters = {worker: look.letter for worker, look in looks.items()}
             if told := contact.look(bus.connected, time.monotonic()):
                 self._say(told)
+            if not self._remembered.over and (told := self._deaths.look(self._remembered.world)):
+                self._say(told)
             await self._load_ahead()
             await self._beat(bus)
 
@@ -265,6 +270,7 @@ class Agent:
         if code is None or running.ended:
             return
         running.unhook()
+        self._deaths.reaped(running.hand.pid, code)
         self._running.pop(worker, None)
         self._feed(running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost))
         # after the notice, and before its successor is forked, which is a task of its own
@@ -350,6 +356,7 @@ class Agent:
         running = Running(worker, hand, Deathwatch(line, hand.pid), log, display=self._display, seen=self._seen)
         running.oom_kills = oom_kills
         self._running[worker] = running
+        self._deaths.forked(worker, hand.pid, line)
         self._tasks.start(self._feel(worker))
         running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running), self._say)
         self._feed(Forked(worker, incarnation, hand.pid, time.monotonic()))

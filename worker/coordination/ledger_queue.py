@@ -118,6 +118,7 @@ class Pending:
             first=batch[0].of.step,
             last=last.of.step,
             generation=last.of.generation,
+            dead=last.of.dead,
             ranges=last.of.owners,
             slots=self._shared.slots,
             chains=tuple(r.of.chain for r in batch),
@@ -139,4 +140,4 @@ class Pending:
 
 def _joins(a: Record, b: Record) -> bool:
     x, y = a.of, b.of
-    return (x.generation, x.owners, x.step + 1, 0) == (y.generation, y.owners, y.step, y.computed_again)
+    return (x.generation, x.dead, x.owners, x.step + 1, 0) == (y.generation, y.dead, y.owners, y.step, y.computed_again)

@@ -10,8 +10,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+import msgspec
+
 from reknit.core.events import WorldChanged
 from reknit.worker.joining.candidate import Candidate
+from reknit.worker.process.liveness_lock import note_generation
 from reknit.worker.thread_exchange.thread_exchange import Exchange
 
 from .recovery_protocol import member_of
@@ -30,7 +33,7 @@ class Standing:
         self._looked = 0
 
     def next_world(self) -> WorldChanged | None:
-        """Wait for a newer running world with us in it; None when there is nothing more to do."""
+        """Wait for a newer running world with us in it, less its dead; None when there is nothing more to do."""
         shared = self._shared
         while not shared.closed:
             with shared.cv:
@@ -48,10 +51,12 @@ class Standing:
                     shared.cv.notify_all()
                     return None
                 if world.status == "running" and here:
-                    shared.generation = world.generation
+                    shared.generation, shared.without = world.generation, shared.dead
+                    note_generation(world.generation)
                     if not self._following:
                         shared.enter("mend")
-                    return world
+                    living = tuple(m for m in world.members if m.worker not in shared.without)
+                    return msgspec.structs.replace(world, members=living)
                 if out:
                     self._left_out()
                 self._looked = world.generation
@@ -96,7 +101,7 @@ class Standing:
     def _news(self) -> WorldChanged | None:
         """The newest world, if it has not been looked at, or not since we were asked to leave."""
         world = self._shared.world
-        if world is None or world.generation <= self._shared.generation:
+        if world is None or not self._shared.outdated():
             return None
         return world if world.generation > self._looked or self._may_leave(world) else None
 

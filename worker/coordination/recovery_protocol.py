@@ -52,6 +52,8 @@ class Caller:
         together = False
         try:
             while decision.leader or decision.ask:
+                if decision.leader and self._shared.without:  # only a new generation fences the steps that are lost
+                    raise WorldMoved("nobody who is left has the state: a newer world must come")
                 together |= bool(decision.leader)
                 if decision.leader == self._shared.worker:
                     self._lead()

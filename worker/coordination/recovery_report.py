@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from reknit.core.events import RingBroken, RingLinked, RingRecovered, WorldChanged
+from reknit.core.events import RingBroken, RingLinked, RingRecovered, RingRepaired, WorldChanged
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.ring.recovery_decision import Decision
 from reknit.worker.ring.resend_result import Committed
@@ -29,12 +29,15 @@ class RecoveryReport:
 
     def serves(self) -> None:
         """The newest world is served now."""
-        self._of = self.trace
+        self._of = "" if self._shared.without else self.trace  # a repair is no part of the change that made the world
 
     def linked(self, world: WorldChanged, decision: Decision, began: float, linked: float) -> None:
         """The roll was called in a ring that was linked between these two moments."""
         called = time.monotonic()
         self.fresh = True
+        if self._shared.without:
+            self.stopped()  # so that its first commit is told
+            return
         span = self._shared.outlet.span
         if self._break is not None:
             broke, why = self._break
@@ -64,7 +67,12 @@ class RecoveryReport:
         if self._since is None:
             return
         seconds, self._since = time.monotonic() - self._since, None
-        if first:
+        if first and (dead := self._shared.without):
+            me = self._shared.worker
+            self._shared.outlet.post(
+                RingRepaired(worker=me, generation=of.generation, without=dead, step=of.step, seconds=seconds)
+            )
+        elif first:
             self._shared.outlet.post(
                 RingRecovered(
                     worker=self._shared.worker,

@@ -36,6 +36,7 @@ from reknit.worker.transport.interface import Tcp, Transport
 
 from .agreement_input import Voice
 from .audit_consequences import Auditor
+from .death_notices import notice_server
 from .graceful_leave import Parting
 from .ledger_queue import Pending, Record
 from .own_membership import Standing
@@ -85,6 +86,7 @@ class Engine:
         self._transport = transport or Tcp()
         self._loss_of = loss_of
         self.neighbours = Neighbours(context, listener=self.listener, wait=shared.wait, moved=shared.moved)
+        self._notices = notice_server(shared, self.neighbours, self.report)
         self._orphans = 0
         self._scrap: list[Buffer] = []
         self._learner = Fetcher(shared)
@@ -149,6 +151,7 @@ class Engine:
         self._unlink()
         self.shared.early.close()
         self._teacher.close()
+        self._notices.close()
         if self._files is not None:
             self._files.close()
         if self.listener is not None:
@@ -159,6 +162,7 @@ class Engine:
         if self.listener is not None:
             self._teacher.arrived(self.listener)
             self.feeder.arrived(self.listener)
+            self._notices.arrived(self.listener)
             if self._files is not None:
                 self._files.arrived(self.listener)
         self.shared.notify()
@@ -227,7 +231,7 @@ class Engine:
     def _link(self, world: WorldChanged) -> None:
         self._unlink()
         self.links_made += 1
-        self.neighbours.link(world.members, self.shared.incarnation, world.generation)
+        self.neighbours.link(world.members, self.shared.incarnation, world.generation, self.shared.without)
 
     def _reduce(self, world: WorldChanged, ring: list[str], decision: Decision) -> Settled:
         shared = self.shared
@@ -281,7 +285,7 @@ class Engine:
         self._auditor.committed(world, step, settled.audit)
         ticket = following.issued if following is not None else 0
         again, self._orphans = self._orphans, 0
-        committed = Committed(step, world.generation, owners, settled, chain, again)
+        committed = Committed(step, world.generation, owners, settled, chain, again, len(shared.without))
         self._commit(Result(work.result, committed, work.shape, following, ticket), publish=where.place == 0)
         self.report.committed(committed, began, first=where.place == 0)
         return settled

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from reknit.core.events import Member
+from reknit.core.run.ring_repair import name_in_ring
 from reknit.core.settings.child_process_env import WorkerContext
 
 from .connect_neighbours import WorldMoved, link_next, take_previous
@@ -39,8 +40,11 @@ class Neighbours:
         self._wait = wait
         self._moved = moved
 
-    def link(self, members: Sequence[Member], incarnation: int, generation: int) -> None:
-        """Close the links that are there, dial the next worker and take the connection of the previous one."""
+    def link(self, members: Sequence[Member], incarnation: int, generation: int, without: tuple[str, ...] = ()) -> None:
+        """Close the links that are there, dial the next worker and take the connection of the previous one.
+
+        `without`: the dead of this generation, who are not among `members`.
+        """
         self.close()
         if len(members) == 1:
             return
@@ -49,7 +53,8 @@ class Neighbours:
         place = [m.worker for m in members].index(context.worker)
         previous, following = members[place - 1], members[(place + 1) % len(members)]
         self._listener.forget_before(generation)
-        greeting = Hello(context.job, "ring", generation, context.worker, incarnation, following.worker)
+        me = name_in_ring(context.worker, without)
+        greeting = Hello(context.job, "ring", generation, me, incarnation, following.worker)
         self.following = link_next(
             following.address,
             greeting,
@@ -62,7 +67,7 @@ class Neighbours:
         self.previous = take_previous(
             self._listener,
             generation,
-            previous.worker,
+            name_in_ring(previous.worker, without),
             on_error=self._send_failed,
             wait=self._wait,
             moved=self._moved,

@@ -28,6 +28,7 @@ _HOLDER = 2048
 _NOTE = _HOLDER + 8
 _SHARED = _ROBUST = 1
 _PROOF_SECONDS = 1.0
+_own: list[Lifeline] = []  # that of this process, if it is a worker
 
 
 class Lifeline:
@@ -50,6 +51,7 @@ class Lifeline:
         self._mutex = ctypes.c_void_p(page)
         self._holder = ctypes.c_int.from_address(page + _HOLDER)
         self._note = ctypes.c_int64.from_address(page + _NOTE)
+        self._mapped = threading.Lock()  # one thread may close the page while another reads the note
 
     @classmethod
     def make(cls) -> Self:
@@ -89,8 +91,9 @@ class Lifeline:
 
     @property
     def note(self) -> int:
-        """A number that the holder leaves to whoever waits; 0: none."""
-        return int(self._note.value)
+        """A number that the holder leaves to whoever waits, also after `close`; 0: none."""
+        with self._mapped:
+            return int(self._note.value)
 
     @note.setter
     def note(self, number: int) -> None:
@@ -128,8 +131,22 @@ class Lifeline:
     def close(self) -> None:
         """Give the page back; nobody may wait or hold here any more."""
         if self._page:
+            with self._mapped:
+                self._note = ctypes.c_int64(self._note.value)
             self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE))
             self._page = 0
+
+
+def hold_as_worker(line: Lifeline) -> None:
+    """Hold this process's lifeline; `OSError`: its end will not be told, `note_generation` works all the same."""
+    _own[:] = [line]
+    line.hold()
+
+
+def note_generation(generation: int) -> None:
+    """Leave word for the agent of the ring that this worker is about to link."""
+    for line in _own:
+        line.note = generation
 
 
 def why_not() -> str:

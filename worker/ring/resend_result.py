@@ -27,6 +27,7 @@ class Committed:
     settled: Settled  # what the step agreed on
     chain: int  # result chain after it
     computed_again: int  # slots that had been orphaned in it
+    dead: int = 0  # members of that generation that its ring was closed over
 
 
 def send(following: Link, committed: Committed, buffer: Buffer, shape: Shape) -> int:

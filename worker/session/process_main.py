@@ -34,7 +34,7 @@ from reknit.core.settings.child_process_env import AGENT, ENDPOINT, WORKER, Work
 from reknit.worker.joining import cpu_priority
 from reknit.worker.process import packages_to_preload, script_snapshot, sigterm
 from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, one_line
-from reknit.worker.process.liveness_lock import Lifeline
+from reknit.worker.process.liveness_lock import Lifeline, hold_as_worker
 
 from . import current_session
 
@@ -69,7 +69,7 @@ def main(order: Order, stdout: Connection, stderr: Connection) -> NoReturn:
         cpu_priority.begin()
     if order.lifeline is not None:
         with suppress(OSError):  # then our death is noticed a little later
-            order.lifeline.hold()
+            hold_as_worker(order.lifeline)
     _take_streams(stdout, stderr)
     _take_signals()
     _take_environment(order)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import functools
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Literal
 
 from reknit.core.events import Range, WorldChanged
+from reknit.core.run.ring_repair import Death, left_out
 from reknit.core.samples.sample_order import Course
 from reknit.core.settings.child_process_env import WorkerContext
 from reknit.worker.events.event_sink import Outlet
@@ -36,6 +37,9 @@ class SharedState:
         self.world: WorldChanged | None = None  # newest world heard, of any status, that ends the ring being served
         self.upcoming: WorldChanged | None = None
         self.generation = 0  # generation being served
+        self.without: tuple[str, ...] = ()  # its members that the ring being served is closed over
+        self.dead: tuple[str, ...] = ()  # members of `world` that its ring is to be closed over
+        self._deaths: set[Death] = set()
         self.reducing = False  # a ring is linked and agreed: planned worlds wait for the end of a step
         self.listed = False  # a world had this incarnation in it, whether it was served or not
         self.step = 0  # step the engine reduces next; `step - 1` is the last result held
@@ -60,21 +64,39 @@ class SharedState:
             if world.planned and self.reducing and not self.moved():
                 self.upcoming = world
                 return False
-            self.world, self.upcoming = world, None
-            self.cv.notify_all()
+            self.upcoming = None
+            self._take(world)
             return True
+
+    def hear_deaths(self, deaths: Collection[Death]) -> bool:
+        """Take in what an agent tells; True if the ring being served ends at once."""
+        with self.cv:
+            self._deaths.update(deaths)
+            if self.world is not None:
+                self._take(self.world)
+            return self.outdated()
+
+    def _take(self, world: WorldChanged) -> None:
+        self.world = world
+        self.dead = left_out(world, self._deaths, self.context.min_nodes)
+        self.cv.notify_all()
 
     def switch(self) -> None:
         """The ring being served is over: what was planned to follow it follows now."""
         with self.cv:
             self.reducing = False
             if self.upcoming is not None:
-                self.world, self.upcoming = self.upcoming, None
-                self.cv.notify_all()
+                self._take(self.upcoming)
+                self.upcoming = None
+
+    def outdated(self) -> bool:
+        """True if a newer world than the one being served exists, or more of its members are known to be dead."""
+        world = self.world
+        return world is not None and (world.generation, len(self.dead)) > (self.generation, len(self.without))
 
     def moved(self) -> bool:
-        """True if a newer world than the one being served exists, or the session is over."""
-        return self.closed or (self.world is not None and self.world.generation > self.generation)
+        """True if the ring being served is outdated, or the session is over."""
+        return self.closed or self.outdated()
 
     def own_slots(self) -> list[int]:
         """This worker's slots of `step` that hold samples, in order."""

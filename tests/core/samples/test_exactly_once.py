@@ -302,6 +302,8 @@ def test_a_result_lost_with_all_who_had_it_is_computed_again() -> None:
     assert proof.computed_again == 4
     # the same in one generation is two truths at once
     assert not verify([*events[:10], msgspec.structs.replace(again, generation=1), *events[10:]]).ok
+    # unless its ring was closed over the dead in between
+    assert verify([*events[:10], msgspec.structs.replace(again, generation=1, dead=1), *events[10:]]).ok
 
 
 def test_a_restore_gives_up_what_came_after_the_checkpoint() -> None:

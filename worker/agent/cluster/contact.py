@@ -24,6 +24,6 @@ class Contact:
             return ""
         self._said = True
         return (
-            "no connection to the broker: steps go on as long as the ring holds; if it breaks, this node waits, "
+            "no connection to the broker: steps go on, also when a worker dies; if a node is lost, this node waits, "
             "since no world can be changed from here"
         )

@@ -12,6 +12,7 @@ from reknit.core.events import (
     CheckpointWritten,
     Event,
     JobScaled,
+    RingRepaired,
     WorldChanged,
 )
 from reknit.core.leases.progress import in_short, progress_of
@@ -132,6 +133,8 @@ def line_of(  # noqa: PLR0911  (one a kind)
     match event:
         case WorldChanged():
             return _world(event, slots, awaited=awaited)
+        case RingRepaired(without=dead):
+            return f"world {event.generation} went on without {', '.join(dead)} from step {event.step}", "yellow"
         case CheckpointWritten(waits=True, chunk=manifest.INDEX_NUMBER):
             last = manifest.last_checkpoint_id(manifest.run_of(event.checkpoint), event.step, event.generation)
             return ("uploading the last checkpoint", "") if event.checkpoint == last else None

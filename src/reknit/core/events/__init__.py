@@ -67,7 +67,7 @@ from .parts import (
     SlotNotFinite,
     Terms,
 )
-from .ring import RingBroken, RingLinked, RingRecovered
+from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import EpochFinished, OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .worker import (
     WorkerCaughtUp,

@@ -41,3 +41,13 @@ class RingRecovered(Event, frozen=True, tag="ring.recovered"):
     step: int
     seconds: float  # from this worker's first notice of the break to the commit
     computed_again: int = 0  # slots that the roll call had orphaned
+
+
+class RingRepaired(Event, frozen=True, tag="ring.repaired"):
+    """No new world came after a death: the others have closed the ring themselves, and committed a step in it."""
+
+    worker: str  # who tells: the owner of slot 0
+    generation: int
+    without: tuple[str, ...]  # the dead, as their agents told
+    step: int
+    seconds: float  # from this worker's first notice of the break to the commit

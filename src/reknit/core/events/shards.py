@@ -39,6 +39,7 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     step of a world is in none."""
     seconds: float = 0.0  # what those took in all
     metrics: dict[str, float] = {}  # global means of what the script logged in the last of these steps
+    dead: int = 0  # members of the generation that its ring was closed over (`ring.repaired`): more is later
 
 
 class OrderDrawn(Event, frozen=True, tag="shards.order"):

@@ -98,6 +98,7 @@ class Span:
     record: int  # sequence of the record that told the first of them
     last_record: int  # of the one that told the last
     chains: array[int]  # of its last steps; those of the steps before were dropped, or never told
+    dead: int = 0  # members that the ring was closed over: of two rings of a generation the later one has more
 
     def part(self, first: int, end: int) -> Span:
         """The same of `[first, end)`, which lies within it."""
@@ -163,7 +164,7 @@ class Line:
         if end <= record.first:
             return  # of a lost line
         owner, chains = self._owner(owners_of(record.ranges)), array("Q", record.chains[: end - record.first])
-        if self._put(Span(record.first, end, record.generation, owner, seq, seq, chains)):
+        if self._put(Span(record.first, end, record.generation, owner, seq, seq, chains, record.dead)):
             self._stepped = True
             self.computed_again += record.computed_again
             self.compared += record.compared
@@ -215,8 +216,8 @@ class Line:
         if same and old.owner == new.owner:
             self.duplicates += old.end - old.first
             return dataclasses.replace(old, generation=min(old.generation, new.generation)), False
-        newer = new.generation > old.generation
-        if same and old.chains and new.chains and old.generation != new.generation:
+        newer = (new.generation, new.dead) > (old.generation, old.dead)
+        if same and old.chains and new.chains and (old.generation, old.dead) != (new.generation, new.dead):
             return (new, True) if newer else (old, False)
         what = "the same owners but other results" if new.owner == old.owner else "other owners"
         one = new.end - new.first == 1

@@ -1,0 +1,79 @@
+"""No world comes after a death: the agent's notices, over real connections, to real rings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from reknit.core.events import RingRepaired
+from reknit.worker.agent.cluster import death_notices
+from reknit.worker.process.liveness_lock import Lifeline
+from support.breaks import SLOTS, calm
+from support.rings import PretendWorker, Rings, wait_until
+
+TOTAL = 6
+
+
+@pytest.fixture
+def rings(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rings]:
+    monkeypatch.setattr(death_notices, "PATIENCE", 0.0)
+    made = Rings()
+    try:
+        for name in "abcd":
+            made.add(PretendWorker(name, slots=SLOTS, total=TOTAL))
+        yield made
+    finally:
+        made.close()
+
+
+def tell(rings: Rings, dead: str) -> None:
+    """Do what its agent does, until all who live have heard of it."""
+    shared, line = rings.workers[dead].shared, Lifeline.make()
+    line.note = shared.generation
+    line.sent()
+    line.close()
+    notices = death_notices.DeathNotices(shared.context)
+    notices.forked(dead, 0, line)
+    notices.reaped(0, -9)
+
+    def heard() -> bool:
+        notices.look(rings.newest)
+        return all(dead in w.shared.dead for w in rings.workers.values() if not w.outcome)
+
+    try:
+        wait_until(heard, what=f"all know of {dead}")
+    finally:
+        notices.close()
+
+
+@pytest.mark.parametrize("dead", ["a", "d", "bc", "ac", "abd"])
+def test_the_others_finish_the_run_in_the_same_generation(rings: Rings, dead: str) -> None:
+    rings.workers[dead[0]].pause_at(2)
+    rings.world("abcd")
+    wait_until(lambda: rings.workers[dead[0]].paused, what="the third step")
+    for name in dead:
+        rings.workers[name].kill()
+    for name in dead:
+        tell(rings, name)
+    left = [rings.workers[name] for name in "abcd" if name not in dead]
+    assert set(rings.finish([w.name for w in left])) == {calm(0, TOTAL)}
+    assert all(w.applied == list(range(TOTAL)) and len(w.computed) == len(set(w.computed)) for w in left)
+    told = [(e.generation, e.without) for w in left for e in w.outlet.events if isinstance(e, RingRepaired)]
+    assert told == [(1, tuple(dead))]
+    assert left[0].outlet.records[-1].dead == len(dead)
+
+
+def test_the_world_that_comes_at_last_takes_over(rings: Rings) -> None:
+    rings.workers["b"].pause_at(2)
+    gate = rings.workers["c"].pause_at(4)
+    rings.world("abcd")
+    wait_until(lambda: rings.workers["b"].paused, what="the third step")
+    rings.workers["b"].kill()
+    tell(rings, "b")
+    wait_until(lambda: rings.workers["c"].paused, what="steps without it")
+    rings.world("acd")
+    gate.set()
+    assert set(rings.finish("acd")) == {calm(0, TOTAL)}
+    last = rings.workers["a"].outlet.records[-1]
+    assert (last.generation, last.dead) == (2, 0)
