@@ -14,7 +14,7 @@ import json
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, Listener, wait
@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import machine
+from hosts import Host
 from job import SCRIPTS
 from offspring import Offspring
 
@@ -39,15 +40,16 @@ class NoAnswer(Exception):
 
 
 class Group:
-    """All processes of one system, linked."""
+    """All processes of one system, linked: over loopback, or each on one of `hosts`."""
 
-    def __init__(self, system: str, size: int, folder: Path, offspring: Offspring, stack: ExitStack) -> None:
+    def __init__(self, system: str, size: int, folder: Path, offspring: Offspring, stack: ExitStack, *, hosts: Sequence[Host] = ()) -> None:
         self._log = folder / f"{system}.log"
         self._peers: list[Connection] = []
         doors = [stack.enter_context(Listener(str(folder / f"{system}{rank}"))) for rank in range(size)]
         for rank, door in enumerate(doors):
+            command = [sys.executable, str(SCRIPTS / "reduce_peer.py"), system, str(folder), str(rank), str(size)]
             offspring.start(
-                [sys.executable, str(SCRIPTS / "reduce_peer.py"), system, str(folder), str(rank), str(size)],
+                [*hosts[rank].prefix, *command, hosts[rank].address] if hosts else command,
                 tag=system,
                 log=self._log,
                 env={"OMP_NUM_THREADS": "1"},

@@ -62,9 +62,9 @@ def filled(slot: int, floats: int) -> Buffer:
 class RingPeer:
     """See the module; the ring of worker `rank` among `size`."""
 
-    def __init__(self, rank: int, size: int, control: Connection) -> None:
+    def __init__(self, rank: int, size: int, control: Connection, host: str) -> None:
         arrived = threading.Event()
-        listener = Listener("bench", f"w{rank}", "secret", "127.0.0.1", arrived.set)
+        listener = Listener("bench", f"w{rank}", "secret", host, arrived.set)
         control.send(listener.address)
         addresses = control.recv()
         following = (rank + 1) % size
@@ -194,11 +194,12 @@ def main() -> None:
     parser.add_argument("folder")
     parser.add_argument("rank", type=int)
     parser.add_argument("size", type=int)
+    parser.add_argument("host", nargs="?", default="127.0.0.1")
     args = parser.parse_args()
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if args.host == "127.0.0.1" else "eth0")
     with Client(f"{args.folder}/{args.system}{args.rank}") as control:
         peer: Peer = (
-            RingPeer(args.rank, args.size, control)
+            RingPeer(args.rank, args.size, control, args.host)
             if args.system == "ring"
             else GlooPeer(args.rank, args.size, f"{args.folder}/store")
         )

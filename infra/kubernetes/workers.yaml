@@ -35,13 +35,13 @@ spec:
           args:
             - run
             - --job=digits
-            - --nats=nats://reknit:$(NATS_PASSWORD)@nats:4222
             # goes on with two pods, takes four
             - --nnodes=2:4
             - --nproc-per-node=1
             # a pod that replaces another is the same node come back
             - --node=digits-$(JOB_COMPLETION_INDEX)
             - --host=$(POD_IP)
+            - --health-port=8081
             - --secret-file=/etc/reknit/secret
             - --checkpoint-dir=/checkpoints
             - --checkpoint-every-seconds=300
@@ -54,8 +54,16 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']" } }
             - name: NATS_PASSWORD
               valueFrom: { secretKeyRef: { name: reknit-nats, key: password } }
+            # not among the arguments, which everybody on the machine can read
+            - name: REKNIT_NATS
+              value: nats://reknit:$(NATS_PASSWORD)@nats:4222
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
+          # Live: its agent works, with or without the broker. Ready: a worker of it is in the world, so one that still
+          # learns does not count for the disruption budget.
+          startupProbe: { httpGet: { path: /livez, port: 8081 }, periodSeconds: 2, failureThreshold: 300 }
+          livenessProbe: { httpGet: { path: /livez, port: 8081 }, timeoutSeconds: 5, failureThreshold: 12 }
+          readinessProbe: { httpGet: { path: /readyz, port: 8081 }, periodSeconds: 2 }
           resources:
             requests: { cpu: "2", memory: 4Gi }
             limits: { memory: 4Gi }
@@ -85,5 +93,6 @@ metadata:
   name: digits
 spec:
   minAvailable: 2
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: { app: digits }

@@ -15,13 +15,14 @@ from reknit.core.settings.child_process_env import ENDPOINT
 _SHOWN = 200  # characters of what a failed command said last
 
 
-async def run(words: Sequence[str], *, patience: float, told: bytes = b"", **env: str) -> None:
-    """Run a command to its end; what it leaves running goes on.
+async def run(words: Sequence[str], *, patience: float, told: bytes = b"", unset: Sequence[str] = (), **env: str) -> str:
+    """Run a command to its end and return what it has printed; what it leaves running goes on.
 
     Args:
         words: the program and its arguments.
         patience: seconds that it may take.
         told: what it reads from stdin.
+        unset: variables that it does not get.
         env: further variables.
 
     Raises:
@@ -29,16 +30,17 @@ async def run(words: Sequence[str], *, patience: float, told: bytes = b"", **env
     """
     name = Path(words[0]).name
     # files, not pipes: what the command leaves running may keep them
-    with tempfile.TemporaryFile() as lines, tempfile.TemporaryFile() as said:
+    with tempfile.TemporaryFile() as lines, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as said:
         lines.write(told)
         lines.seek(0)
         try:
             process = await asyncio.create_subprocess_exec(
                 *words,
                 stdin=lines,
-                stdout=asyncio.subprocess.DEVNULL,
+                stdout=out,
                 stderr=said,
-                env={key: value for key, value in os.environ.items() if key != ENDPOINT} | env,  # it holds a password
+                # the endpoint holds a password
+                env={key: value for key, value in os.environ.items() if key not in (ENDPOINT, *unset)} | env,
                 start_new_session=True,
             )
         except ValueError as error:  # a null byte in what it is told
@@ -54,3 +56,5 @@ async def run(words: Sequence[str], *, patience: float, told: bytes = b"", **env
             said.seek(0)
             last = said.read().decode(errors="replace").strip().rpartition("\n")[2][:_SHOWN]
             raise OSError(f"{name} ended with {code}" + (f": {last}" if last else ""))
+        out.seek(0)
+        return out.read().decode(errors="replace")

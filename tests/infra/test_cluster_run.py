@@ -21,15 +21,6 @@ EPOCHS = 120
 """More than pass before the test lets the script go at full speed."""
 
 
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    made = Place(tmp_path)
-    try:
-        yield made
-    finally:
-        made.clean()
-
-
 @pytest.mark.parametrize("killed", [(), ("n-0",), ("n-0", "n-1")], ids=["nobody", "a worker", "all workers"])
 def test_the_broker_that_leads_the_log_dies_and_the_run_ends_as_if_nothing_had_been(
     place: Place, tmp_path: Path, killed: tuple[str, ...]

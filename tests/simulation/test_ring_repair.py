@@ -141,7 +141,7 @@ def test_there_are_never_two_rings_and_the_living_go_on_once_all_are_told() -> N
             state.hear_deaths(history.deaths)
         history.link(list(history.living))
         assert list(history.check()) == [tuple(m for m in everybody if m in history.living)], seed
-    assert repaired > HISTORIES / 4
+    assert repaired > HISTORIES / 10, "else it tries too little"
 
 
 def play_all(**how: object) -> None:

@@ -35,14 +35,14 @@ E = TypeVar("E")
 PATIENCE = 30.0
 
 
-def until(condition: Callable[[], E | None], what: str, seconds: float = PATIENCE) -> E:
+def until(condition: Callable[[], E | None], what: str, seconds: float = PATIENCE, every: float = 0.01) -> E:
     """Poll until the condition holds; its value."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         value = condition()
         if value:
             return value
-        time.sleep(0.01)
+        time.sleep(every)
     raise AssertionError(f"not within {seconds:g} s: {what}")
 
 

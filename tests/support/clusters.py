@@ -26,7 +26,7 @@ class Cluster:
 
     def __init__(self, folder: Path, size: int = 3) -> None:
         self._folder = folder
-        ports = _free_ports(2 * size)
+        ports = free_ports(2 * size)
         self._client, self._route = ports[:size], ports[size:]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * size
         self.names = [f"nats-{i + 1}" for i in range(size)]
@@ -120,7 +120,7 @@ class Cluster:
         return self.names.index((await self.info(stream))["cluster"]["leader"])
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.socket()) for _ in range(count)]
         for probe in probes:

@@ -142,6 +142,29 @@ def calm(folder: Path, steps: int) -> dict[int, str]:
     return {s.step: s.digest for s in Notes(folder).read()}
 
 
+def together(notes: Notes, workers: int, within: float = START) -> set[str]:
+    """Wait until exactly so many workers have shared each of three steps from now on; returns them."""
+    since = time.time()
+
+    def found() -> set[str]:
+        steps: dict[int, list[Step]] = {}
+        for one in notes.read():
+            if one.time > since and one.slots:
+                steps.setdefault(one.step, []).append(one)
+        fit = [who for who in steps.values() if len(who) == workers and sum(s.slots for s in who) == SLOTS]
+        return {s.worker for s in fit[-1]} if len(fit) >= 3 else set()
+
+    return until(found, f"{workers} workers train together", within, 0.1)
+
+
+def all_calm(notes: Notes, folder: Path) -> None:
+    """Every step was completed, by no process twice, and left the calm run's state."""
+    steps = notes.read()
+    expected = calm(folder / "calm", max(s.step for s in steps) + 1)
+    assert {(s.step, s.digest) for s in steps} == set(expected.items())
+    assert len({(s.pid, s.step) for s in steps}) == len(steps)
+
+
 class Training:
     """See the module.
 

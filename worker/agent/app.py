@@ -25,7 +25,7 @@ from reknit.worker.state.node_memory import NodeMemory
 
 from . import procfs
 from .cleanup.dead_worker_processes import Remains
-from .cluster import name_conflict, worker_output
+from .cluster import health, name_conflict, worker_output
 from .cluster.contact import Contact
 from .cluster.death_notices import DeathNotices
 from .cluster.event_publisher import Telling
@@ -121,6 +121,8 @@ class Agent:
     async def _begin(self) -> Bus:
         """Connect, announce the node, and read the log up to there and beyond."""
         context = self._context
+        if context.health_port:
+            self._tasks.start(health.serve(context.host, context.health_port, lambda: self._state, self._say))
         bus = await Bus.connect(context.endpoint, source=f"agent/{context.node}")
         self._bus = bus
         await name_conflict.refuse_if_taken(bus, context.job, context.node, self._say)

@@ -6,7 +6,6 @@ import asyncio
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from reknit.core.settings import child_process_env
 from reknit.core.settings.home import Home
@@ -38,13 +37,7 @@ class Local:
 
 def command(wanted: Wanted, node: str) -> list[str]:
     """Return how the node is started."""
-    spec = wanted.spec
-    script = [spec.script] if Path(spec.script).is_absolute() else ["-m", spec.script]
-    nodes, nproc = f"{spec.min_nodes}:{spec.max_nodes}", str(spec.nproc_per_node)
-    flags = ["--job", wanted.job, "--node", node, "--nnodes", nodes, "--nproc-per-node", nproc]
-    flags += ["--run-id", spec.run]  # should that be over when the node comes, it begins no other one
-    flags += ["--threads", str(wanted.threads)] if wanted.threads else []
-    return [sys.executable, "-P", "-m", "reknit", "run", *flags, *script, *spec.args]
+    return [sys.executable, "-P", "-m", "reknit", "run", "--job", wanted.job, "--node", node, *wanted.arguments]
 
 
 def start(wanted: Wanted, node: str) -> subprocess.Popen[bytes]:

@@ -22,6 +22,16 @@ class Wanted:
     spec: JobSubmitted  # how the run was submitted
     threads: int = 0  # that its workers compute with, which must be the same everywhere; 0: not known
 
+    @property
+    def arguments(self) -> list[str]:
+        """What follows `reknit run` for a further node, but for the names of job and node."""
+        spec = self.spec
+        flags = ["--nnodes", f"{spec.min_nodes}:{spec.max_nodes}", "--nproc-per-node", str(spec.nproc_per_node)]
+        flags += ["--run-id", spec.run]  # should that be over when the node comes, it begins no other one
+        flags += ["--threads", str(self.threads)] if self.threads else []
+        flags += ["--slots", str(spec.slots)] if spec.slots else []
+        return [*flags, *([] if spec.script.startswith("/") else ["-m"]), spec.script, *spec.args]
+
 
 class Provider(Protocol):
     """One place that nodes come from."""

@@ -16,6 +16,7 @@ from .command import Command
 from .kubernetes import Kubernetes
 from .local import Local
 from .provider import Provider, Wanted
+from .slurm import Slurm
 
 ENV = "REKNIT_PROVIDER"
 _log = log.get("provider")
@@ -72,6 +73,8 @@ def provider_of(text: str) -> Provider | None:
             return Local()
         case "kubernetes":
             return Kubernetes(what)
+        case "slurm":
+            return Slurm(what)
         case "command" if what.strip():
             return Command(what)
-    raise UsageError(f"{ENV} is {text!r}", hint="local, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH")
+    raise UsageError(f"{ENV} is {text!r}", hint="local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH")

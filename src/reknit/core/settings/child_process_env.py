@@ -58,6 +58,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     max_nodes: int = 1  # that take part at most
     nproc_per_node: int = 0  # workers a node that the run began with
     grace: float = 30.0  # seconds between SIGTERM and SIGKILL when draining
+    health_port: int = 0  # at which the agent answers probes; 0: none
     checkpoint_dir: str = ""
     keep_best: str = ""  # a metric; each state that it is measured of is saved
     checkpoint_keep: int = 3  # copies of checkpoints in an object store that a node keeps

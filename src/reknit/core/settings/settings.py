@@ -224,6 +224,9 @@ class NodeSettings:
     grace: float = _setting(
         30.0, kinds.number(0), "Seconds that workers have to finish after a polite stop until they are killed."
     )
+    health_port: int = _setting(
+        0, kinds.port, "Port at which this node answers probes, /livez and /readyz; 0: none.", metavar="PORT"
+    )
     preempt_url: str = _setting(
         "",
         kinds.text,

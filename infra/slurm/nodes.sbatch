@@ -1,0 +1,26 @@
+#!/bin/bash
+# One Slurm job of several nodes (docs/slurm.md):  sbatch -J NAME -N 4 nodes.sbatch [FLAGS OF reknit run] train.py [ARGS]
+#SBATCH --ntasks-per-node=1
+#SBATCH --no-kill
+#SBATCH --requeue
+#SBATCH --dependency=singleton
+#SBATCH --open-mode=append
+#SBATCH --signal=B:USR1@120
+
+export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-1:$SLURM_JOB_NUM_NODES}
+export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}/reknit-data-$UID}
+export ENDPOINT_FILE=${REKNIT_HOME:-$HOME/.local/state/reknit}/jobs/$REKNIT_JOB/endpoint.json
+rm -f "$ENDPOINT_FILE"  # that of the start before names another machine
+
+node() {  # the first one keeps the broker, on a free port; the others read where
+	export REKNIT_NODE=node-$SLURM_PROCID
+	[ "$SLURM_PROCID" = 0 ] && exec reknit run --standalone --host "$(hostname -I | cut -d' ' -f"${ADDRESS_NUMBER:-1}")" "$@"
+	until [ -s "$ENDPOINT_FILE" ] || ((SECONDS > 120)); do sleep 0.5; done
+	exec reknit run --nats "$ENDPOINT_FILE" "$@"
+}
+
+trap 'scontrol requeue "$SLURM_JOB_ID"' USR1  # the time limit is near
+trap : TERM                                   # the nodes get it too, and need time for a checkpoint
+srun --no-kill --kill-on-bad-exit=0 --wait=0 -c "${SLURM_CPUS_PER_TASK:-1}" bash -c "$(declare -f node); node \"\$@\"" - "$@" &
+while wait $!; code=$?; kill -0 $! 2>/dev/null; do :; done
+exit $code

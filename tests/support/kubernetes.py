@@ -1,0 +1,176 @@
+"""A real Kubernetes control plane on the loopback (etcd, API server, controllers), and a stand-in for the kubelet.
+
+The stand-in runs each pod's container as a process with an address of its own (127.0.0.x): it fills in variables,
+secrets and volumes, asks the readiness probe, ends what is deleted, and reports all that to the API server.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import itertools
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from reknit.core.broker.nats_server import binary
+from support.agents import until
+from support.clusters import free_ports
+from support.launchers import Place
+
+SPACE = "/api/v1/namespaces/reknit"
+CONTROLLERS = "job,deployment,replicaset,statefulset,disruption,serviceaccount"
+
+
+class Kubernetes:
+    """See the module; `cluster` makes one."""
+
+    def __init__(self, place: Place) -> None:
+        self.folder, self._env = place.folder, place.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        self.port, self.nats, self._etcd, self._peer = free_ports(4)
+        self.server = f"https://127.0.0.1:{self.port}"
+        self.api = httpx.Client(
+            base_url=self.server, verify=False, headers={"Authorization": "Bearer t"}, timeout=60, trust_env=False
+        )
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}  # by the uid of their pod
+        self.over = threading.Event()
+        self._ending: set[str] = set()
+        self._addresses = (f"127.0.0.{i}" for i in itertools.count(2))
+
+    def start(self) -> None:
+        at, etcd = self.folder, f"http://127.0.0.1:{self._etcd}"
+        subprocess.run(["openssl", "genrsa", "-out", at / "key", "2048"], check=True, capture_output=True)
+        (at / "tokens").write_text("t,admin,admin,system:masters\n")
+        self.kubectl("config", "set-cluster", "c", f"--server={self.server}", "--insecure-skip-tls-verify")
+        self.kubectl("config", "set-credentials", "u", "--token=t")
+        self.kubectl("config", "set-context", "c", "--cluster=c", "--user=u", "--namespace=reknit")
+        self.kubectl("config", "use-context", "c")
+        for command in (
+            f"etcd --listen-client-urls={etcd} --advertise-client-urls={etcd} --unsafe-no-fsync"
+            f" --listen-peer-urls=http://127.0.0.1:{self._peer}",
+            f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={self.port} --cert-dir=certs"
+            " --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --token-auth-file=tokens"
+            " --authorization-mode=RBAC --service-account-key-file=key --service-account-signing-key-file=key"
+            " --service-account-issuer=test",
+        ):
+            self._spawn(command.split()[0], command.split(), {})
+        until(lambda: self.answers("/readyz"), "the API server", 120)
+        flags = ["--kubeconfig=kubeconfig", "--secure-port=0", "--leader-elect=false", f"--controllers={CONTROLLERS}"]
+        self._spawn("controllers", ["kube-controller-manager", *flags], {})
+
+    def answers(self, url: str) -> bool:
+        with contextlib.suppress(httpx.TransportError):
+            return self.api.get(url).is_success
+        return False
+
+    def kubectl(self, *words: object, given: str = "") -> str:
+        command = ["kubectl", "--kubeconfig=kubeconfig", "--cache-dir=cache", *map(str, words)]
+        done = subprocess.run(command, cwd=self.folder, input=given, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def pods(self, selector: str = "") -> list[dict[str, Any]]:
+        return self.api.get(f"{SPACE}/pods", params={"labelSelector": selector}).json()["items"]
+
+    def _spawn(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
+        with (self.folder / f"{name}.log").open("ab") as log:
+            command = ["setpriv", "--pdeathsig", "KILL", *command]
+            return subprocess.Popen(command, cwd=self.folder, env=self._env | env, stdout=log, stderr=log)
+
+    # ------------------------------------------------------------------------------------------------- the kubelet
+
+    def kubelet(self) -> None:
+        while not self.over.wait(0.3):
+            for pod in self.pods():
+                self._tend(pod)
+
+    def _tend(self, pod: dict[str, Any]) -> None:
+        meta, (container,) = pod["metadata"], pod["spec"]["containers"]
+        url, uid = f"{SPACE}/pods/{meta['name']}", meta["uid"]
+        if uid not in self.processes:
+            self.api.post(f"{url}/binding", json={"metadata": {"name": meta["name"]}, "target": {"name": "machine"}})
+            pod["status"]["podIP"] = next(self._addresses)
+            self.processes[uid] = self._run(pod, container)
+        if "deletionTimestamp" in meta and uid not in self._ending:
+            self._ending.add(uid)
+            self.processes[uid].terminate()
+        code, address = self.processes[uid].poll(), pod["status"]["podIP"]
+        probe = container["readinessProbe"]["httpGet"] if container["name"] == "node" else None
+        ready = code is None and (not probe or self.answers(f"http://{address}:{probe['port']}{probe['path']}"))
+        phase = {None: "Running", 0: "Succeeded"}.get(code, "Failed")
+        if (phase, ready) != (pod["status"]["phase"], is_ready(pod)):
+            status = {"phase": phase, "podIP": address, "conditions": [{"type": "Ready", "status": str(ready)}]}
+            kind = {"Content-Type": "application/strategic-merge-patch+json"}
+            self.api.patch(f"{url}/status", content=json.dumps({"status": status}), headers=kind).raise_for_status()
+        if code is not None and uid in self._ending:
+            self.api.delete(url, params={"gracePeriodSeconds": 0})
+
+    def _secret(self, name: str) -> dict[str, str]:
+        data = self.api.get(f"{SPACE}/secrets/{name}").json()["data"]
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
+
+    def _run(self, pod: dict[str, Any], container: dict[str, Any]) -> subprocess.Popen[bytes]:
+        name, address = pod["metadata"]["name"], pod["status"]["podIP"]
+        here = dict.fromkeys(("nats:4222", "0.0.0.0:4222"), f"127.0.0.1:{self.nats}") | {"0.0.0.0": address}
+        env = {"REKNIT_HOME": f"{self._env['REKNIT_HOME']}/{name}"}
+
+        def filled(text: str) -> str:
+            text = re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], text)
+            return re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], text)
+
+        volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
+        for mount in container["volumeMounts"]:
+            volume = volumes[mount["name"]]
+            folder = self.folder / volume.get("persistentVolumeClaim", {}).get("claimName", f"{name}/{mount['name']}")
+            folder.mkdir(parents=True, exist_ok=True)
+            files = self._secret(volume["secret"]["secretName"]) if "secret" in volume else {}
+            if "configMap" in volume:
+                files = self.api.get(f"{SPACE}/configmaps/{volume['configMap']['name']}").json()["data"]
+            for file, text in files.items():
+                (folder / file).write_text(filled(text))
+            here[mount["mountPath"]] = str(folder)
+        fields = {f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()}
+        for entry in container["env"]:
+            match entry:
+                case {"valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}:
+                    env[entry["name"]] = self._secret(secret)[key]
+                case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+                    env[entry["name"]] = (fields | {"status.podIP": address})[path]
+                case _:
+                    env[entry["name"]] = filled(entry["value"])
+        command = [*container.get("command", [str(binary())]), *container.get("args", [])]
+        return self._spawn(f"pod-{name}", list(map(filled, command)), env)
+
+
+def is_ready(pod: dict[str, Any]) -> bool:
+    return any((c["type"], c["status"]) == ("Ready", "True") for c in pod["status"].get("conditions", []))
+
+
+@contextlib.contextmanager
+def cluster(place: Place) -> Iterator[Kubernetes]:
+    """Start it, or skip the test."""
+    if not all(map(shutil.which, ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl"))):
+        pytest.skip("needs on PATH, from conda-forge say: etcd kubernetes-server kubernetes-client openssl")
+    made = Kubernetes(place)
+    kubelet = threading.Thread(target=made.kubelet)
+    try:
+        made.start()
+        kubelet.start()
+        yield made
+    finally:
+        made.over.set()
+        if kubelet.ident is not None:
+            kubelet.join()
+        place.clean()
+        for log in sorted(place.folder.glob("*.log")):  # shown if the test has failed
+            print(f"--- {log.name}\n{log.read_text()[-800:]}")
