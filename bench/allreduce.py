@@ -42,7 +42,16 @@ class NoAnswer(Exception):
 class Group:
     """All processes of one system, linked: over loopback, or each on one of `hosts`."""
 
-    def __init__(self, system: str, size: int, folder: Path, offspring: Offspring, stack: ExitStack, *, hosts: Sequence[Host] = ()) -> None:
+    def __init__(
+        self,
+        system: str,
+        size: int,
+        folder: Path,
+        offspring: Offspring,
+        stack: ExitStack,
+        *,
+        hosts: Sequence[Host] = (),
+    ) -> None:
         self._log = folder / f"{system}.log"
         self._peers: list[Connection] = []
         doors = [stack.enter_context(Listener(str(folder / f"{system}{rank}"))) for rank in range(size)]

@@ -31,7 +31,7 @@ LIMIT = 0.8
 
 def sent(host: Host) -> int:
     """Bytes that the line has carried from a host, headers included."""
-    shown = subprocess.check_output(["ip", "-j", "-s", "link", "show", f"a{host.port}"])  # noqa: S607
+    shown = subprocess.check_output(["ip", "-j", "-s", "link", "show", f"a{host.port}"])
     return int(json.loads(shown)[0]["stats64"]["tx"]["bytes"])
 
 

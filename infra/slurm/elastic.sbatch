@@ -15,8 +15,11 @@ export REKNIT_RUN_ID=${REKNIT_RUN_ID:-slurm-$SLURM_JOB_NAME}
 # A new name after each requeue: it is on another machine, and is not to be held down for coming and going.
 export REKNIT_NODE=slurm-$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}
 
-trap 'scontrol requeue "$SLURM_JOB_ID"' USR1  # the time limit is near
-trap : TERM                                   # the node gets it too, and needs time to leave
+me=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # a bare number may mean a whole array
+trap 'scontrol requeue "$me"' USR1  # the time limit is near
+trap : TERM                         # the node gets it too, and needs time to leave
 srun -c "${SLURM_CPUS_PER_TASK:-1}" reknit run "$@" &  # a step: only steps are told that a grace time begins
 while wait $!; code=$?; kill -0 $! 2>/dev/null; do :; done
+# Slurm does not requeue a job that ends within its grace time.
+((code)) && scontrol -o show job "$me" | grep -q 'JobState=RUNNING.* PreemptTime=[0-9]' && scontrol requeue "$me"
 exit $code

@@ -19,8 +19,11 @@ node() {  # the first one keeps the broker, on a free port; the others read wher
 	exec reknit run --nats "$ENDPOINT_FILE" "$@"
 }
 
-trap 'scontrol requeue "$SLURM_JOB_ID"' USR1  # the time limit is near
-trap : TERM                                   # the nodes get it too, and need time for a checkpoint
+me=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # a bare number may mean a whole array
+trap 'scontrol requeue "$me"' USR1  # the time limit is near
+trap : TERM                         # the nodes get it too, and need time for a checkpoint
 srun --no-kill --kill-on-bad-exit=0 --wait=0 -c "${SLURM_CPUS_PER_TASK:-1}" bash -c "$(declare -f node); node \"\$@\"" - "$@" &
 while wait $!; code=$?; kill -0 $! 2>/dev/null; do :; done
+# Slurm does not requeue a job that ends within its grace time.
+((code)) && scontrol -o show job "$me" | grep -q 'JobState=RUNNING.* PreemptTime=[0-9]' && scontrol requeue "$me"
 exit $code

@@ -15,7 +15,9 @@ from reknit.core.settings.child_process_env import ENDPOINT
 _SHOWN = 200  # characters of what a failed command said last
 
 
-async def run(words: Sequence[str], *, patience: float, told: bytes = b"", unset: Sequence[str] = (), **env: str) -> str:
+async def run(
+    words: Sequence[str], *, patience: float, told: bytes = b"", unset: Sequence[str] = (), **env: str
+) -> str:
     """Run a command to its end and return what it has printed; what it leaves running goes on.
 
     Args:

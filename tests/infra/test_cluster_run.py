@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import signal
-from collections.abc import Iterator
+import statistics
 from pathlib import Path
 
 import pytest
 
 from support.agents import until
+from support.breaks import record
 from support.clusters import Cluster
 from support.launchers import Place
-from support.trainings import PACE, SCRIPT, STEPS_AN_EPOCH, Notes, calm
+from support.trainings import PACE, SCRIPT, STEPS_AN_EPOCH, Notes, all_calm, calm, together
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -79,3 +81,32 @@ def test_the_broker_that_leads_the_log_dies_and_the_run_ends_as_if_nothing_had_b
 def _stored(place: Place) -> int:
     """Steps whose commit the log has."""
     return int(place.json("status", "--job", "t")["progress"]["committed"])
+
+
+def test_whichever_broker_is_killed_steps_go_on_and_a_death_is_mended(place: Place, tmp_path: Path) -> None:
+    """Each one in turn with a worker, the leader first; then the leader alone. REKNIT_TIMES gets the pauses."""
+    (tmp_path / "steps").mkdir()
+    notes = Notes(tmp_path / "steps")
+    with Cluster(tmp_path) as cluster:
+        flags = (f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}", "--job=t", "--node=n")
+        place.start("run", *flags, "--nproc=3", str(place.script("train.py", SCRIPT)), "steps", "0.02", "9999", "-1")
+        together(notes, 3)
+        for behind, dies in ((0, True), (1, True), (2, True), (0, False)):
+            until(lambda: all(r["current"] for r in asyncio.run(cluster.info())["cluster"]["replicas"]), "3", 120, 0.5)
+            victim = (asyncio.run(cluster.leader()) + behind) % 3
+            last = max((s for s in notes.read() if s.worker == "n-1"), key=lambda s: s.time)
+            cluster.kill(victim)
+            if dies:
+                os.kill(last.pid, signal.SIGKILL)
+            asyncio.run(cluster.leader())
+            together(notes, 3)
+            after = [s for s in notes.read() if s.worker == "n-0" and s.step >= last.step]
+            assert (after[-1].generation > last.generation) == dies
+            took = [b.time - a.time for a, b in itertools.pairwise(after)]
+            world = next((s.time - last.time for s in after if s.generation > last.generation), None)
+            what = f"{'a follower' if behind else 'the leader'} killed{' and a worker' * dies}, longest step"
+            record(what, max(took), usual=statistics.median(took), next_world=world)
+            cluster.start(victim)
+        place.call("stop", "--job=t")
+        assert place.json("ledger", "verify", "--job=t")["ok"]
+    all_calm(notes, tmp_path)

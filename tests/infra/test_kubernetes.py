@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -99,7 +98,10 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernet
 def test_the_job_that_kubeflow_makes_of_the_runtime_trains(kube: Kubernetes) -> None:
     """Without Kubeflow's controllers: what they add to the template is added here."""
     runtime, wish = yaml.safe_load_all((INFRA / "kubernetes" / "trainjob.yaml").read_text())
-    trainer, spec = wish["spec"]["trainer"], runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"]
+    trainer, spec = (
+        wish["spec"]["trainer"],
+        runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"],
+    )
     spec |= {"completionMode": "Indexed", "completions": trainer["numNodes"], "parallelism": trainer["numNodes"]}
     spec["template"]["metadata"] = {"labels": {"jobset.sigs.k8s.io/jobset-name": wish["metadata"]["name"]}}
     (container,) = spec["template"]["spec"]["containers"]

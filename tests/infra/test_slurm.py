@@ -57,7 +57,9 @@ def test_a_job_of_higher_priority_takes_a_node_and_gives_it_back(slurm: Slurm, t
     for turn in range(PREEMPTIONS):
         slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
         together(notes, 2)
-        until(lambda n=turn + 1: slurm.states("urgent") == ["COMPLETED"] * n, "the other job has had its node", 120, 0.5)
+        until(
+            lambda n=turn + 1: slurm.states("urgent") == ["COMPLETED"] * n, "the other job has had its node", 120, 0.5
+        )
         together(notes, 3)
     undisturbed(slurm)
     slurm("reknit", "stop", "--job=t")
@@ -78,19 +80,20 @@ def test_a_node_leaves_politely_at_its_time_limit_and_when_it_is_cancelled(slurm
     slurm("reknit", "up", "--host", ADDRESS)
     job = slurm("sbatch", "--parsable", "-Jt", "--array=1-3", FILES / "elastic.sbatch", "--last-call=120", *train)
     together(notes, 3)
-    slurm("scontrol", "update", f"JobId={job.strip()}_1", "TimeLimit=2")
+    slurm("scontrol", "update", f"JobId={job.strip()}_3", "TimeLimit=2")
     together(notes, 2)
     until(lambda: "PENDING" in slurm.states("t"), "it is in the queue again", 120, 0.5)
-    slurm("scancel", f"{job.strip()}_1", f"{job.strip()}_2")
+    slurm("scancel", f"{job.strip()}_3", f"{job.strip()}_2")
     together(notes, 1)
     undisturbed(slurm)
 
 
-def test_one_job_of_several_nodes_is_requeued_and_goes_on_where_it_was(slurm: Slurm, tmp_path: Path) -> None:
-    notes, train = script(slurm, 40)
+@pytest.mark.parametrize("how", ["preempted", "requeued"])
+def test_one_job_of_several_nodes_goes_on_where_it_was(slurm: Slurm, tmp_path: Path, how: str) -> None:
+    notes, train = script(slurm, 20)
     job = slurm("sbatch", "--parsable", "-Jt", "-N3", FILES / "nodes.sbatch", "--last-call=120", *train).strip()
     together(notes, 3)
-    slurm("scontrol", "requeue", job)
+    slurm(*(["sbatch", "-phigh", "--wrap=true"] if how == "preempted" else ["scontrol", "requeue", job]))
     until(lambda: slurm.states("t") == ["PENDING"], "it is in the queue again", 120, 0.5)
     at, last = time.time(), max(s.step for s in notes.read())
     (slurm.folder / "steps" / "go").touch()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 
 from reknit.core.events import AgentJoined, NodePulse
+from reknit.services.membership.detection.signs_of_life import hear
+from reknit.services.membership.state.view import Record, Sight
 from support.town import Town
 
 
@@ -61,3 +63,14 @@ def test_what_is_measured_anew_is_no_reason_for_another_paused_world() -> None:
         town.run(2.0)
     assert len(town.worlds) == 1
     assert town.members == ["a-0", "b-0", "c-0"]
+
+
+def test_a_thin_path_counts_as_a_long_one() -> None:
+    def order(rate: float) -> str:
+        sight = Sight()
+        for node, other in ("ab", "ba", "cd", "dc"):
+            pulse = NodePulse(node=node, rtt=dict.fromkeys("abcd", 0.2), bandwidth={other: rate if node < "c" else 1e9})
+            sight = hear(Record(), sight, pulse, 1.0)
+        return "".join(Topology({}, sight.rtt).order("abcd"))
+
+    assert (order(1e6), order(1e8)) == ("acbd", "abcd")

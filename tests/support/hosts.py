@@ -96,9 +96,14 @@ class Hosts:
                         pipe.close()
         self._held.clear()
 
+    @property
+    def wrap(self) -> tuple[str, ...]:
+        """What to put before a command so that it runs where the switch is."""
+        return _enter(self._switch, "-n")
+
     def switch(self, *command: str) -> str:
         """Run a command where the switch is."""
-        return _run([*_enter(self._switch, "-n"), *command])
+        return _run([*self.wrap, *command])
 
     def at(self, host: Host, *command: str) -> str:
         """Run a command on a host; what it prints."""

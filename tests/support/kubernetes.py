@@ -36,7 +36,10 @@ class Kubernetes:
     """See the module; `cluster` makes one."""
 
     def __init__(self, place: Place) -> None:
-        self.folder, self._env = place.folder, place.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        self.folder, self._env = (
+            place.folder,
+            place.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+        )
         self.port, self.nats, self._etcd, self._peer = free_ports(4)
         self.server = f"https://127.0.0.1:{self.port}"
         self.api = httpx.Client(

@@ -24,7 +24,7 @@ CONFIG = """
 ClusterName=test
 SlurmctldHost=localhost({address})
 SlurmUser=root
-AuthInfo=socket={at}/munge,cred_expire=10
+AuthInfo=socket={at}/munge,cred_expire=5
 StateSaveLocation={at}/state
 SlurmdSpoolDir={at}/spool-%n
 SlurmctldPidFile={at}/ctld.pid
@@ -105,4 +105,4 @@ def cluster() -> Iterator[Slurm]:
                 yield slurm
             finally:
                 for log in sorted([*folder.glob("*.out"), *folder.glob("ctld.log")]):  # shown if the test has failed
-                    print(f"--- {log.name}\n{log.read_text()[-2500:]}")
+                    print(f"--- {log.name}\n{log.read_text()[-1200:]}")

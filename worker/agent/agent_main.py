@@ -13,7 +13,8 @@ from reknit.core.errors import ReknitError
 from reknit.core.prctl import adopt_orphans
 from reknit.core.settings import socket_folder
 from reknit.core.settings.child_process_env import AGENT, AgentContext, from_env
-from reknit.worker.agent.app import supervise
+from reknit.core.wording import some
+from reknit.worker.agent.app import Agent
 from reknit.worker.agent.cleanup.last_will import LastWill
 
 from .process.foreign_launcher_env import strays
@@ -63,7 +64,7 @@ def _prepare_environment(context: AgentContext, display: Display) -> int:
     for name in found:
         del os.environ[name]
     if found:
-        display.say(context.node, f"removed from the workers' environment, set by another launcher: {', '.join(found)}")
+        display.say(context.node, f"removed from the workers' environment, set by another launcher: {some(found, 8)}")
     threads = choose(context.threads, os.environ)
     # read once by the libraries when the forkserver loads them
     os.environ["OMP_NUM_THREADS"] = str(threads.number)
@@ -73,3 +74,13 @@ def _prepare_environment(context: AgentContext, display: Display) -> int:
     os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(4 << 30))
     display.say(context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} a worker ({threads.why})")
     return threads.number
+
+
+async def supervise(context: AgentContext, forkserver: Forkserver, display: Display, threads: int) -> int:
+    """Run an agent until its node's work is done; return its exit code.
+
+    Raises:
+        ControlPlaneUnreachable: the broker could not be reached at the start.
+        UsageError: another agent of the node's name lives.
+    """
+    return await Agent(context, forkserver, display, threads).run()

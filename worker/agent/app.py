@@ -26,6 +26,7 @@ from reknit.worker.state.node_memory import NodeMemory
 from . import procfs
 from .cleanup.dead_worker_processes import Remains
 from .cluster import health, name_conflict, worker_output
+from .cluster.bandwidth import Bandwidth
 from .cluster.contact import Contact
 from .cluster.death_notices import DeathNotices
 from .cluster.event_publisher import Telling
@@ -69,7 +70,7 @@ class Agent:
         self._memory = NodeMemory()
         self._lifelines = Lifelines(self._say)
         self._telling = Telling(context.node, context.run)
-        self._deaths = DeathNotices(context)
+        self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
         self._letters: dict[str, str] = {}
         preset = PRESETS.get(context.gossip)  # none: it is off
         self._gossip = Gossiping(context.node, preset, secret=context.secret, changed=self._on_gossip)
@@ -106,8 +107,8 @@ class Agent:
             if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
                 self._say(f"the broker is away: {self._bus.unsent} events of this node were not told")
         finally:
-            self._gossip.close()
-            self._deaths.close()
+            for part in (self._gossip, self._deaths, self._bandwidth):
+                part.close()
             beginning.cancel()
             if beating is not None:
                 beating.cancel()
@@ -151,6 +152,7 @@ class Agent:
             client_id=bus.client_id,
             labels=context.labels,
             gossip=self._gossip.address,
+            probe=self._bandwidth.open(),
             identity=context.identity,
             room=room(self._threads),
             again=self._state.joined,
@@ -189,6 +191,7 @@ class Agent:
         self._remembered = remember(self._remembered, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])
+        self._bandwidth.heard(event)
         self._telling.heard(event, received.trace)
         ahead = self._bus.ahead if self._bus is not None else 0.0
         self._feed(Heard(received.event, received.seq, time.monotonic(), ahead))
@@ -250,9 +253,11 @@ class Agent:
             rss=self._process.memory_info().rss,
             cpu_seconds=time.process_time(),
             **figures(self._pids().values(), self._disk, self._context.memory_bytes),
+            bandwidth=self._bandwidth.measured,
             **self._gossip.report(),
             **self._memory.figures(),
         )
+        self._bandwidth.measure(pulse.rtt)
         await bus.beat(self._context.job, pulse)
 
     def _on_gossip(self, happening: Happening) -> None:
@@ -388,13 +393,3 @@ class Agent:
             self._say(f"PID {self._forkserver.guard} not reaped: it still waits for processes of this node")
         for running in self._running.values():
             running.finish()
-
-
-async def supervise(context: AgentContext, forkserver: Forkserver, display: Display, threads: int) -> int:
-    """Run an agent until its node's work is done; return its exit code.
-
-    Raises:
-        ControlPlaneUnreachable: the broker could not be reached at the start.
-        UsageError: another agent of the node's name lives.
-    """
-    return await Agent(context, forkserver, display, threads).run()

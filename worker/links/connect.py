@@ -10,6 +10,8 @@ from collections.abc import Callable
 
 from reknit.core.discovery.address import split
 
+from .long_path import choose_congestion_control
+
 SLICE = 0.05
 """Seconds between looks at whether it is still wanted."""
 
@@ -47,6 +49,7 @@ def connect(
                 raise TimeoutError(f"no answer from {target[0]} within {patience:g} s")
         if code not in (0, errno.EISCONN):
             raise ConnectionError(f"{errno.errorcode.get(code, '?')} (errno {code})")
+        choose_congestion_control(sock)
     except BaseException:
         sock.close()
         raise

@@ -22,7 +22,7 @@ import numpy as np
 from reknit.core.errors import ReknitError, WireError
 from reknit.worker.state.large_buffers import Buffer
 
-from . import frames, shared_memory
+from . import frames, long_path, shared_memory
 from .frames import Header, Kind
 
 SOCKET_BUFFER = 4 << 20
@@ -65,7 +65,8 @@ class Link:
     ) -> None:
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+        # a size that is asked for is cut to 208 KiB on most machines, and grows no more: too little for a long path
+        for option in () if long_path.is_long(sock) else (socket.SO_SNDBUF, socket.SO_RCVBUF):
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

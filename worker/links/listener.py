@@ -20,6 +20,7 @@ from reknit.core.discovery.address_family import family_of
 
 from . import peer_authentication
 from .mutual_tls import MutualTls
+from .long_path import choose_congestion_control
 from .peer_authentication import Hello, Refused
 from .shared_memory import Incoming
 from .shared_memory_setup import Door
@@ -119,6 +120,7 @@ class Listener:
         sock = accepted
         job, worker, secret = self._identity
         try:
+            choose_congestion_control(sock)
             sock.settimeout(HELLO_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock = self._authenticate(sock, host)

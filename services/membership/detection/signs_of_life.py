@@ -32,6 +32,8 @@ EARS = 0.75  # seconds without any heartbeat of anybody after which the fault is
 CUT_OFF = 60.0
 """Seconds without any heartbeat of anybody until they are taken for gone after all, if nothing else speaks for them."""
 NEW_MEMBER = Window(0.0, expected=1.0)  # A member that was never heard: its first heartbeat may take a second or two
+PIECE = 512 << 10  # bytes
+THIN = 50e6  # bytes a second; above it a short probe tells more of busy processors than of the line
 
 
 def is_deaf(sight: Sight, now: float) -> bool:
@@ -60,7 +62,7 @@ def hear(record: Record, sight: Sight, pulse: WorkerPulse | NodePulse, now: floa
     if isinstance(pulse, NodePulse):
         key = node_key(pulse.node)
         if pulse.rtt:
-            rtt = layered(rtt).put(pulse.node, pulse.rtt)
+            rtt = layered(rtt).put(pulse.node, _distances(pulse))
         if pulse.silent or pulse.sick:
             reports = layered(reports).put(pulse.node, (now, None if pulse.sick else pulse.silent))
         elif pulse.node in reports:
@@ -207,3 +209,9 @@ def spoke_since(record: Record, sight: Sight, worker: str, at: float) -> bool:
         and pulse.incarnation == known.incarnation
         and window.spoke > at
     )
+
+
+def _distances(pulse: NodePulse) -> dict[str, float]:
+    """Node -> milliseconds: the round trip, and what a piece of a step takes where the line is thin."""
+    thin = {node: 1e3 * PIECE / rate for node, rate in pulse.bandwidth.items() if 0 < rate < THIN}
+    return {node: ms + thin.get(node, 0.0) for node, ms in pulse.rtt.items()} if thin else pulse.rtt

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import math
 import re
 import statistics
@@ -110,6 +111,12 @@ def _chain(count: int, apart: Mapping[tuple[int, int], float], *, closed: bool) 
         nearest = min(left, key=lambda j: (far(here, j), j))
         left.remove(nearest)
         chain.append(nearest)
+    if closed and count > 3:  # what is left to the end may be the worst link of all: one 2-opt move avoids it
+        first, last = chain[0], chain[-1]
+        cost = [far(a, last) + far(b, first) - far(a, b) for a, b in itertools.pairwise(chain[1:-1])]
+        if min(cost) < far(last, first):
+            cut = cost.index(min(cost)) + 2
+            chain[cut:] = reversed(chain[cut:])
     return chain if length(chain) < length(own) else own
 
 

@@ -292,7 +292,7 @@ class Sight:
     asked: Mapping[str, float] = dataclasses.field(default_factory=dict)
     """Id of a publication asked for and not heard yet -> when."""
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
-    """Node -> node -> round trip in milliseconds, from the first one's newest heartbeat that told any."""
+    """Node -> node -> round trip in milliseconds, more over a thin line; from the first one's newest heartbeat."""
     reports: Mapping[str, tuple[float, tuple[str, ...] | None]] = dataclasses.field(default_factory=dict)
     """Node -> when it said last whom it gets no answer from, and whom, None: it is sick; only of who misses some."""
     heard: float = 0.0  # last heartbeat of anybody

@@ -77,4 +77,6 @@ def provider_of(text: str) -> Provider | None:
             return Slurm(what)
         case "command" if what.strip():
             return Command(what)
-    raise UsageError(f"{ENV} is {text!r}", hint="local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH")
+    raise UsageError(
+        f"{ENV} is {text!r}", hint="local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH"
+    )

@@ -47,11 +47,7 @@ class DeathNotices:
         """Tell those of the newest world who do not know yet; returns what there is to say to people."""
         if world is None or not self._dead:
             return ""
-        self._dead = {
-            death: since
-            for death, since in self._dead.items()
-            if death.generation >= world.generation
-        }
+        self._dead = {death: since for death, since in self._dead.items() if death.generation >= world.generation}
         due = tuple(death for death, since in self._dead.items() if time.monotonic() - since >= PATIENCE)
         dead = left_out(world, due, self._context.min_nodes)
         before, self._sent = self._sent, {}

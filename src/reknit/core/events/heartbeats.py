@@ -65,3 +65,4 @@ class NodePulse(Pulse, frozen=True, tag="node"):
     cpu_seconds: float = 0.0  # likewise
     copied: int = -1  # steps in the newest copy of the state that its memory holds, -1: none
     copied_bytes: int = 0  # memory that such copies take
+    bandwidth: dict[str, float] = {}  # node -> bytes a second from it, as measured before a ring began

@@ -22,6 +22,7 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     identity: str = ""  # what the platform calls the run that this node was started for, "" if it does not say
     room: int = 0  # workers that its processors, or accelerators, are enough for; 0: not told
     again: int = 0  # the same agent has said it before, at this sequence of a log that was lost since; 0: it is new
+    probe: str = ""  # `host:port` at which others measure the bandwidth from it; empty: nowhere
 
 
 class AgentLeft(Event, frozen=True, tag="node.left"):

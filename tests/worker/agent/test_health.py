@@ -1,0 +1,28 @@
+"""What a platform's probes are told."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from reknit.worker.agent.cluster.health import answer
+from reknit.worker.agent.decision.state import Mode, Place, State
+
+MEMBER = Place("n-0", phase="alive", registered=True, member=True)
+
+
+@pytest.mark.parametrize(
+    ("mode", "place", "status"),
+    [
+        ("running", MEMBER, 200),
+        ("running", replace(MEMBER, member=False, leasing=True), 200),
+        ("running", replace(MEMBER, member=False), 503),
+        ("running", replace(MEMBER, leaving=True), 503),
+        ("running", replace(MEMBER, phase="killed"), 503),
+        ("draining", MEMBER, 503),
+    ],
+)
+def test_a_node_is_ready_while_a_worker_of_it_takes_part(mode: Mode, place: Place, status: int) -> None:
+    state = State("n", "j", "r", 30.0, 30.0, (place,), mode=mode)
+    assert [answer(state, path)[0] for path in ("/readyz", "/livez", "/")] == [status, 200, 404]
