@@ -1,7 +1,7 @@
 """How much of a long, lossy line an all-reduce uses: `python bench/links.py --json`.
 
 Two hosts (network namespaces) with 30 ms there and back, 100 Mbit/s and 1 % loss each way, whose default congestion
-control takes loss for congestion, as that of most machines does. Each direction carries the gradients once, so the share
+control takes loss for congestion, as that of most machines does. Each direction carries the gradients once: the share
 is their bytes a second over the line's; headers and what is sent again count against it. Beside it gloo, on the same
 line. Every sum is checked. Exit status 1 below 0.8.
 """

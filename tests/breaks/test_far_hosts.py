@@ -127,10 +127,11 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
 def test_the_ring_begins_in_an_order_that_avoids_a_thin_path(place: Place, hosts: Hosts) -> None:
     run = Training(place, hosts, list("abcd"))
     for one, other in ("ab", "ba"):  # TCP alone: round trips stay as short as all others
+        to = run.host(other).address
         for words in (
             "qdisc add dev eth0 root handle 1: htb",
             "class add dev eth0 parent 1: classid 1:1 htb rate 4mbit",
-            f"filter add dev eth0 parent 1: u32 match ip dst {run.host(other).address} match ip protocol 6 0xff flowid 1:1",
+            f"filter add dev eth0 parent 1: u32 match ip dst {to} match ip protocol 6 0xff flowid 1:1",
         ):
             hosts.at(run.host(one), "tc", *words.split())
     run.begin()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import json
+import secrets
 import signal
 import subprocess
 import sys
@@ -60,6 +61,7 @@ def start(place: Place) -> Iterator[Start]:
             head = hosts.add("head")
             hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray finds its address by that
             env = place.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+            env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
 
             def command(*words: object) -> Command:
                 return Command(place, [*head.wrap, *map(str, words)], env, subprocess.PIPE)

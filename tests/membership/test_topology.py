@@ -6,6 +6,7 @@ import itertools
 
 from reknit.core.events import AgentJoined, NodePulse
 from reknit.services.membership.detection.signs_of_life import hear
+from reknit.services.membership.ring.topology import Topology
 from reknit.services.membership.state.view import Record, Sight
 from support.town import Town
 

@@ -59,12 +59,16 @@ class Kubernetes:
         self.kubectl("config", "set-context", "c", "--cluster=c", "--user=u", "--namespace=reknit")
         self.kubectl("config", "use-context", "c")
         for command in (
-            f"etcd --listen-client-urls={etcd} --advertise-client-urls={etcd} --unsafe-no-fsync"
-            f" --listen-peer-urls=http://127.0.0.1:{self._peer}",
-            f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={self.port} --cert-dir=certs"
-            " --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --token-auth-file=tokens"
-            " --authorization-mode=RBAC --service-account-key-file=key --service-account-signing-key-file=key"
-            " --service-account-issuer=test",
+            (
+                f"etcd --listen-client-urls={etcd} --advertise-client-urls={etcd} --unsafe-no-fsync"
+                f" --listen-peer-urls=http://127.0.0.1:{self._peer}"
+            ),
+            (
+                f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={self.port} --cert-dir=certs"
+                " --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --token-auth-file=tokens"
+                " --authorization-mode=RBAC --service-account-key-file=key --service-account-signing-key-file=key"
+                " --service-account-issuer=test"
+            ),
         ):
             self._spawn(command.split()[0], command.split(), {})
         until(lambda: self.answers("/readyz"), "the API server", 120)

@@ -19,8 +19,8 @@ from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import family_of
 
 from . import peer_authentication
-from .mutual_tls import MutualTls
 from .long_path import choose_congestion_control
+from .mutual_tls import MutualTls
 from .peer_authentication import Hello, Refused
 from .shared_memory import Incoming
 from .shared_memory_setup import Door

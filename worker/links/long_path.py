@@ -1,6 +1,6 @@
 """TCP over a path of several milliseconds, where the defaults of most machines use a small part of the line.
 
-CUBIC and Reno take each lost packet for congestion: with 30 ms and 1 % loss a connection carries some 5 Mbit/s, whatever
+CUBIC and Reno take each lost packet for congestion: with 30 ms and 1 % loss a connection gets some 5 Mbit/s, whatever
 the line. BBR sends at the rate that it measures. Rejected: several connections a link. It would take twenty of them for
 100 Mbit/s, two hundred for a gigabit, and a frame would wait for the slowest.
 """

@@ -17,6 +17,7 @@ from reknit.core.settings.child_process_env import RunContext
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.peer_server import SideServer
 from reknit.worker.links.listener import Listener
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
 
 FEWEST = 4  # nodes; a ring of three has the same neighbours in any order
@@ -30,6 +31,7 @@ class Bandwidth:
     def __init__(self, context: RunContext) -> None:
         self.measured: dict[str, float] = {}  # node -> bytes a second; replaced, never changed
         self._context = context
+        self._tls = MutualTls.of(context)
         self._server = SideServer(_PURPOSE, lambda sock: sock.sendall(bytes(BYTES)))
         self._listener: Listener | None = None
         self._due: dict[str, str] = {}  # node -> where it serves probes
@@ -41,7 +43,9 @@ class Bandwidth:
         own = self._context
         if self._listener is None and own.max_nodes >= FEWEST:
             with contextlib.suppress(OSError):
-                self._listener = Listener(own.job, own.node, own.secret, own.host, self._arrived, lanes=False)
+                self._listener = Listener(
+                    own.job, own.node, own.secret, own.host, self._arrived, lanes=False, tls=self._tls
+                )
         return self._listener.address if self._listener is not None else ""
 
     def heard(self, event: Event) -> None:
@@ -75,7 +79,7 @@ class Bandwidth:
         hello = Hello(own.job, _PURPOSE, 0, own.node, 0, peer.node)
         with (
             contextlib.suppress(OSError, ReknitError),
-            peer_connection.dial(peer, hello, own.secret, given_up=lambda: self._quiet, made=id) as sock,
+            peer_connection.dial(peer, hello, own.secret, given_up=lambda: self._quiet, made=id, tls=self._tls) as sock,
         ):
             self.measured = {**self.measured, peer.node: _rate(sock)}
 

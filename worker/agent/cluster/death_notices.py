@@ -15,6 +15,7 @@ from reknit.core.events import Member, WorldChanged
 from reknit.core.run.ring_repair import PURPOSE, Death, left_out
 from reknit.core.settings.child_process_env import RunContext
 from reknit.worker.joining import peer_connection
+from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.process.liveness_lock import Lifeline
 
@@ -71,7 +72,9 @@ class DeathNotices:
         hello = Hello(context.job, PURPOSE, generation, context.node, 0, member.worker)
         with (
             contextlib.suppress(OSError, ReknitError),
-            peer_connection.dial(member, hello, context.secret, given_up=lambda: not self._dead, made=id) as sock,
+            peer_connection.dial(
+                member, hello, context.secret, given_up=lambda: not self._dead, made=id, tls=MutualTls.of(context)
+            ) as sock,
         ):
             peer_connection.send(sock, {"deaths": msgpack_codec.encode(deaths)})
             return bool(peer_connection.receive(sock).get("ok"))
