@@ -1,4 +1,4 @@
-# How to use it: README.md, "Kubernetes".
+# How to use it: docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: reknit

@@ -1,4 +1,4 @@
-# What the monitor may change where it scales jobs (README.md, "A job that scales itself"). Not applied with the rest.
+# What the monitor may change where it scales jobs (docs/kubernetes.md, "A job that scales itself"). Not applied with the rest.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

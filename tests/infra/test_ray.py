@@ -81,7 +81,7 @@ def start(place: Place) -> Iterator[Start]:
 
 
 def train(start: Start, epochs: int) -> Command:
-    run = ["--last-call=120", "train.py", "steps", 0.1, epochs, -1]
+    run = ["--last-call=120", "train.py", "steps", 0.15, epochs, -1]
     return start(sys.executable, PROGRAM, "--job=t", "--nnodes=1:2", "--", *run)
 
 
@@ -91,7 +91,7 @@ def raylet(notes: Notes, worker: str) -> psutil.Process:
 
 
 def test_the_autoscaler_gives_nodes_also_for_one_that_is_drained_or_lost(start: Start, place: Place) -> None:
-    notes, driver = Notes(place.folder / "steps"), train(start, 100)
+    notes, driver = Notes(place.folder / "steps"), train(start, 40)
     try:
         drained, lost = together(notes, 2)
         (node,) = (word.partition("=")[2] for word in raylet(notes, drained).cmdline() if word.startswith("--node_id"))

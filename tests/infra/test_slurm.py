@@ -39,7 +39,7 @@ def script(slurm: Slurm, epochs: int, name: str = "steps") -> tuple[Notes, list[
 
 
 def events(slurm: Slurm, kind: str) -> list[dict[str, Any]]:
-    rows = map(json.loads, slurm("reknit", "events", "--job=t", "--json").splitlines())
+    rows = json.loads(slurm("reknit", "events", "--job=t", "--json"))
     return [row["event"] for row in rows if row["event"]["kind"] == kind]
 
 
