@@ -72,6 +72,11 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
         Command(place, list(map(str, words)), place.env, subprocess.DEVNULL)
         until((place.folder / name / "ready").exists, "the cable")
     brokers = {name: broker(place, hosts, host) for name, host in hosts.hosts.items()}
+    until(
+        lambda: all("new metadata leader" in b.shown or "Self is new" in b.shown for b in brokers.values()),
+        "a cluster",
+        120,
+    )
     log = ("--job=t", "--nats=nats://reknit:p1@" + ",".join(host.address for host in hosts.hosts.values()))
     place.script("secret", "s").chmod(0o600)
     place.script("train.py", SCRIPT.replace("time.time()", "time.time() - float(os.environ['AHEAD'])"))
