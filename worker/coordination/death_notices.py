@@ -21,8 +21,9 @@ def notice_server(shared: Exchange, neighbours: Neighbours, report: RecoveryRepo
     """Return what serves the agents' connections."""
 
     def serve(sock: socket.socket) -> None:
+        told = peer_connection.receive(sock, _MOST)["deaths"]
         try:
-            deaths = msgpack_codec.decode(peer_connection.receive(sock, _MOST)["deaths"], tuple[Death, ...])
+            deaths: tuple[Death, ...] = msgpack_codec.decode(told, tuple[Death, ...])
         except WireError:
             return
         with shared.cv:  # held while the links are aborted: those that follow have the same generation
