@@ -28,7 +28,7 @@ RAY = Path(sys.executable).with_name("ray")
 MEMORY = 80 << 20
 CONFIG = {
     "cluster_name": "test",
-    "max_workers": 3,
+    "max_workers": 6,  # those that were lost still count
     "provider": {
         "type": "fake_multinode",
         "use_node_id_as_ip": True,
@@ -38,7 +38,7 @@ CONFIG = {
     "head_node_type": "ray.head.default",
     "available_node_types": {
         "ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
-        "worker": {"resources": {"CPU": 1, "object_store_memory": MEMORY}, "node_config": {}, "max_workers": 3},
+        "worker": {"resources": {"CPU": 1, "object_store_memory": MEMORY}, "node_config": {}, "max_workers": 6},
     },
     "upscaling_speed": 10,
     "idle_timeout_minutes": 5,
@@ -62,6 +62,7 @@ def start(place: Place) -> Iterator[Start]:
             hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray finds its address by that
             env = place.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
             env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
+            env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
 
             def command(*words: object) -> Command:
                 return Command(place, [*head.wrap, *map(str, words)], env, subprocess.PIPE)
@@ -76,6 +77,8 @@ def start(place: Place) -> Iterator[Start]:
                 yield command
             finally:
                 place.clean()
+                for log in Path(folder).glob("ray/session_latest/logs/monitor.log"):  # shown if the test has failed
+                    print(log.read_text()[-3000:])
     except NoHosts as error:
         pytest.skip(str(error))
 
