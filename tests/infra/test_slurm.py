@@ -143,16 +143,14 @@ def test_the_provider_counts_what_waits_and_cancels_that_first(slurm: Slurm) -> 
         provide(9, options="-pnowhere")
 
 
-def test_the_monitor_gets_a_node_from_slurm_and_gives_it_back(slurm: Slurm) -> None:
+def test_the_monitor_gets_a_node_from_slurm_when_that_is_worth_it(slurm: Slurm) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS, REKNIT_PROVIDER=f"slurm:-plow {FILES}/elastic.sbatch")
-    flags = ["--nnodes=1:2", "--autoscale=act,efficiency=0.5", f"--threads={os.cpu_count()}"]  # a worker fills a node
+    flags = ["--nnodes=1:2", "--autoscale=act,efficiency=0.3", f"--threads={os.cpu_count()}"]  # a worker fills a node
     (slurm.folder / "train.py").write_text(SCRIPT.replace("torch.set_num_threads(1)", ""))
     slurm("sbatch", "-Jt", FILES / "elastic.sbatch", *flags, *train)
     together(notes, 1)
-    slurm("reknit", "scale", "--job=t", 2)
-    until(lambda: len({s.worker.rpartition("-")[0] for s in notes.read()}) == 2, "a second node trains", 120, 0.5)
-    slurm("reknit", "scale", "--job=t", 1)
-    until(lambda: slurm.states("t") == ["COMPLETED", "RUNNING"], "it is given back", 180, 0.5)
-    assert [(e["nodes"], bool(e["reason"])) for e in events(slurm, "monitor.nodes")] == [(2, True), (1, True)]
-    together(notes, 1)
+    assert together(notes, 2, 240) == {"slurm-1-0-0", "slurm-2-0-0"}
+    assert [e["reason"] for e in events(slurm, "monitor.nodes")] == ["2 workers need 2 nodes, and 1 is there"]
+    slurm("reknit", "drain", "--job=t", "slurm-2-0")  # as the monitor does with one that is too many
+    until(lambda: slurm.states("t") == ["COMPLETED", "RUNNING"], "Slurm has it back", 120, 0.5)

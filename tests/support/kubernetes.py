@@ -64,10 +64,10 @@ class Kubernetes:
                 f" --listen-peer-urls=http://127.0.0.1:{self._peer}"
             ),
             (
-                f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={self.port} --cert-dir=certs"
+                f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={self.port}"
                 " --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --token-auth-file=tokens"
                 " --authorization-mode=RBAC --service-account-key-file=key --service-account-signing-key-file=key"
-                " --service-account-issuer=test"
+                " --service-account-issuer=test --cert-dir=certs"
             ),
         ):
             self._spawn(command.split()[0], command.split(), {})
