@@ -10,7 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.events import JobSubmitted, WorkerExited, WorldChanged
+from reknit.core.bus import event_log
+from reknit.core.bus.bus import Bus
+from reknit.core.events import JobScaled, JobSubmitted, WorkerExited, WorldChanged
 from support.buses import joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.service_process import ServiceProcess, ready
@@ -121,3 +123,21 @@ async def test_replicas_that_were_asked_for_are_not_raised_by_others(cluster: Cl
     three = msgspec.structs.replace(cluster.endpoint, replicas=3)
     async with joined(three, "three", 60.0):
         assert (await cluster.info())["config"]["num_replicas"] == 3
+
+
+@pytest.mark.slow
+async def test_the_log_is_read_on_while_no_consumer_can_be_made(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As while the cluster elects its own leader, and the stream has one."""
+    with Cluster(tmp_path) as cluster:
+        await cluster.formed()
+        bus = await Bus.connect(cluster.endpoint, source="test", timeout=60.0)
+        try:
+            seqs = [await bus.publish(job, JobScaled(workers=1)) for job in "ababcaab"]
+            monkeypatch.setattr(event_log, "_CONSUMER", 0.0)
+            got: list[int] = []
+            await bus._journal.replay(["reknit.a.job.>", "reknit.b.job.>"], seqs[1], lambda one: got.append(one.seq))
+            assert got == seqs[1:4] + seqs[5:]
+        finally:
+            await bus.close()

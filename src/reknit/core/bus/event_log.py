@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -35,7 +36,7 @@ from reknit.core.nats_connection.jetstream_api import (
 from reknit.core.nats_connection.stored_message import Stored, header_lines, seconds_of
 
 from .lost_log import MARK, Lost, ask_to_lift, first_after, lift
-from .replay import confined, replay
+from .replay import confined, one_by_one, replay
 
 MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # copies of each event where the brokers are a cluster of so many or more: one may die, nothing is lost
@@ -45,6 +46,8 @@ _REPLICAS, _AUTO = "reknit-replicas", "auto"
 _DESCRIPTION = "every event of every job, in order"
 _ANSWER = 5.0
 _FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
+_CONSUMER = 0.5  # seconds in which a cluster makes a consumer, unless it is electing its own leader
+_FEW = 2_000  # events that are rather read one by one than waited for
 _COUNTED = 1.0  # seconds after which the broker that leads a cluster since just now knows all that was stored
 
 _log = log.get("journal")
@@ -346,9 +349,18 @@ class Journal:
         """
 
         def note(stored: Stored) -> None:
-            self._newest = max(self._newest, stored.seq)
+            nonlocal from_seq
+            self._newest, from_seq = max(self._newest, stored.seq), stored.seq + 1
             sink(stored)
 
+        if self._connection.clustered and from_seq > 1 and not (headers_only or confined(self._connection)):
+            with contextlib.suppress(NotAnswered, Refused):
+                await replay(self._connection, STREAM, filters, from_seq, note, patience=_CONSUMER)
+                return
+            due = range(from_seq, int((await self._call(f"STREAM.INFO.{STREAM}"))["state"]["last_seq"]) + 1)
+            if len(due) <= _FEW:
+                await one_by_one(self._get, filters, due, note)
+                return
         await replay(self._connection, STREAM, filters, from_seq, note, headers_only=headers_only)
 
     # ----------------------------------------------------------------------------------------------------- parts

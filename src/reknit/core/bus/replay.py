@@ -8,7 +8,8 @@ import functools
 import json
 import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 from nats.aio.msg import Msg
 
@@ -31,6 +32,7 @@ async def replay(
     *,
     headers_only: bool = False,
     only: str = "",  # "first" or "last": no more than that one
+    patience: float = _ANSWER,  # seconds for the broker to make the consumer
 ) -> None:
     """Give `sink` every stored message that matches one of the filters, in order, from a sequence on to the newest.
 
@@ -52,7 +54,7 @@ async def replay(
 
     async def create(suffix: str, **more: object) -> int:
         body = {"stream_name": stream, "action": "create", "config": config | more}
-        made = await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_ANSWER)
+        made = await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=patience)
         return min(int(made["num_pending"]), 1) if only else int(made["num_pending"])
 
     if confined(connection):
@@ -64,6 +66,20 @@ async def replay(
         await _pull(connection, f"{stream}.{name}", count, sink)
     # Not awaited on purpose: the broker forgets it by itself if this is lost.
     await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=connection.new_inbox())
+
+
+async def one_by_one(
+    get: Callable[[dict[str, Any]], Awaitable[Stored | None]],  # the stream's MSG.GET
+    filters: Sequence[str],
+    seqs: range,  # that were all stored before this began: else one filter could pass what comes for another
+    sink: Callable[[Stored], None],
+) -> None:
+    """As `replay`, with a request a message: that needs the stream's leader only, a consumer the cluster's too."""
+    heads = {one: await get({"seq": seqs.start, "next_by_subj": one}) for one in filters}
+    while due := [head for head in heads.values() if head is not None and head.seq in seqs]:
+        sink(first := min(due, key=lambda head: head.seq))
+        for one in [one for one, head in heads.items() if head is first]:
+            heads[one] = await get({"seq": first.seq + 1, "next_by_subj": one})
 
 
 def confined(connection: Connection) -> bool:
