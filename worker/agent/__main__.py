@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 
 if not sys.flags.safe_path and sys.path:
@@ -11,7 +10,6 @@ if not sys.flags.safe_path and sys.path:
 
 from reknit.core.unused_imports import left_out
 
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # before numpy is loaded, here and in the forkserver
 with left_out():
     from .agent_main import main
 

@@ -68,6 +68,7 @@ def _prepare_environment(context: AgentContext, display: Display) -> int:
     threads = choose(context.threads, os.environ)
     # read once by the libraries when the forkserver loads them
     os.environ["OMP_NUM_THREADS"] = str(threads.number)
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # glibc would give large activations back to the system after each use, and fault them in again: a fifth of a step
     os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(32 << 20))
     os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(4 << 30))

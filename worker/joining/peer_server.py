@@ -6,10 +6,12 @@ import contextlib
 import socket
 import threading
 from collections.abc import Callable
-
-from reknit.worker.links.listener import Listener
+from typing import TYPE_CHECKING
 
 from . import peer_connection
+
+if TYPE_CHECKING:  # agents use this file too, and do without numpy
+    from reknit.worker.links.listener import Listener
 
 _MOST = 256
 """Connections of one purpose at a time: who comes then asks another member."""

@@ -20,13 +20,14 @@ import hmac
 import secrets
 import struct
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from reknit.core import msgpack_codec
 from reknit.core.errors import ReknitError, WireError
 
-from .shared_memory import Incoming
-from .shared_memory_setup import Door
+if TYPE_CHECKING:  # agents use this file too, and do without numpy
+    from .shared_memory import Incoming
+    from .shared_memory_setup import Door
 
 _LENGTH = struct.Struct("<I")
 _MAX = 4096

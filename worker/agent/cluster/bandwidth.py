@@ -10,15 +10,18 @@ import socket
 import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING
 
 from reknit.core.errors import ReknitError
 from reknit.core.events import AgentJoined, Event, Member, WorldChanged
 from reknit.core.settings.child_process_env import RunContext
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.peer_server import SideServer
-from reknit.worker.links.listener import Listener
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
+
+if TYPE_CHECKING:
+    from reknit.worker.links.listener import Listener
 
 FEWEST = 4  # nodes; a ring of three has the same neighbours in any order
 BYTES, SECONDS = 2 << 20, 0.25  # a probe ends after either
@@ -42,6 +45,8 @@ class Bandwidth:
         """Listen, if the job can have enough nodes; returns `host:port`, or nothing."""
         own = self._context
         if self._listener is None and own.max_nodes >= FEWEST:
+            from reknit.worker.links.listener import Listener  # noqa: PLC0415 - it brings numpy
+
             with contextlib.suppress(OSError):
                 self._listener = Listener(
                     own.job, own.node, own.secret, own.host, self._arrived, lanes=False, tls=self._tls
