@@ -19,6 +19,7 @@ from pathlib import Path
 
 import ray
 
+from reknit.core.security import authority, key_file
 from reknit.core.settings.home import Home
 
 
@@ -35,6 +36,7 @@ class Node:
         self._folder = tempfile.TemporaryDirectory(prefix="reknit-")
         files = {"--nats": Path(self._folder.name, "endpoint.json"), "--secret-file": Path(self._folder.name, "secret")}
         files["--nats"].write_bytes(endpoint)
+        files["--nats"].chmod(0o600)
         files["--secret-file"].write_text(secret)
         os.environ.pop("OMP_NUM_THREADS", None)  # Ray sets it by the actor's CPUs; threads change bits: --threads
         flags = [f"{flag}={file}" for flag, file in files.items()]
@@ -103,6 +105,8 @@ def main() -> int:
         parser.error(f"job {args.job} runs here already: give another name, or end it first")
     home.up.endpoint_file.unlink(missing_ok=True)
     home.job(args.job).make()
+    if Home(home.root.parent.parent).secure.exists():  # keys of its own: one of them travels through Ray
+        authority.create(home.secure)
     up = reknit("up", "--foreground", f"--host={ray.util.get_node_ip_address()}")
     with subprocess.Popen(up, env=os.environ | {"REKNIT_HOME": str(home.root)}, start_new_session=True) as plane:
         try:
@@ -112,7 +116,12 @@ def main() -> int:
                 time.sleep(0.1)
             home.job(args.job).keep_endpoint(endpoint)
             print(f"to look at it, on this machine: REKNIT_HOME={home.root} reknit status", flush=True)  # noqa: T201
-            return train(args, home.up.endpoint_file.read_bytes(), home.job(args.job).secret(), stop)
+            file = home.up.endpoint_file
+            if endpoint.key:
+                with authority.editing(home.secure) as keys:
+                    keys.add("ray", url=endpoint.url)
+                file = key_file.key_path(home.secure, "ray")
+            return train(args, file.read_bytes(), home.job(args.job).secret(), stop)
         finally:
             plane.terminate()
 

@@ -120,12 +120,14 @@ def test_the_autoscaler_gives_nodes_also_for_one_that_is_drained_or_lost(start: 
 
 
 def test_all_ends_with_the_program_and_the_same_command_goes_on(start: Start, place: Place) -> None:
+    place.call("secure", "init")
     notes = Notes(place.folder / "steps")
     for number, code in ((signal.SIGTERM, 143), (signal.SIGKILL, -9)):
         before, driver = {s.step for s in notes.read()}, train(start, 100)
         try:
             workers = together(notes, 2)
             assert min(s.step for s in notes.read() if s.worker in workers) == len(before)
+            assert (place.home / "ray/t/secure/keys/ray.json").exists()
             driver.signal(number)
             assert driver.wait(120) == code
             until(lambda: not any(map(place.pids, ("reknit ", "reknit.", "nats-server"))), "nothing is left", 120)

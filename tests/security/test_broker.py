@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import re
 import shutil
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from reknit.core.security.key_file import Key
 from reknit.core.security.nats_jwt import NKey
 from reknit.core.security.permissions import permissions
 from reknit.core.settings.child_process_env import Endpoint
+from support import clusters
 from support.buses import joined, numbered, numbers, until
 from support.keys import JOB, OTHER, Keys, connected
 from support.proxy import Proxy
@@ -224,3 +226,22 @@ async def test_a_broker_that_falls_silent_is_left_without_waiting_for_its_goodby
         await until(lambda: not mine.connected)
         proxy.deaf = False
         await until(lambda: mine.connected)
+
+
+@pytest.mark.slow
+async def test_three_servers_of_somebody_elses_as_the_page_says(keys: Keys, tmp_path: Path, monkeypatch) -> None:
+    shutil.copytree(keys.folder / "broker", tmp_path, dirs_exist_ok=True)
+    text = re.sub(r"(?s)\naccounts \{.*system_account: SYS", "\ninclude security.conf", clusters.CONFIG.read_text())
+    (tmp_path / "all.conf").write_text(text)
+    monkeypatch.setattr(clusters, "CONFIG", tmp_path / "all.conf")
+    monkeypatch.chdir(tmp_path)
+    with clusters.Cluster(tmp_path) as cluster:
+        service = Endpoint(url=cluster.endpoint.url, key=keys["control"], replicas=3)
+        async with joined(service, timeout=60), joined(user(cluster, keys["node"], "agent"), timeout=60) as mine:
+            heard = []
+            await mine.follow(heard.append, job=JOB, areas=["job", "world"])
+            await mine.publish(JOB, numbered(1), deadline=60)
+            cluster.kill(cluster.names.index(mine._connection._server["server_name"]))
+            await mine.publish(JOB, numbered(2), deadline=60)
+            await until(lambda: numbers(heard) == [1, 2], timeout=90)
+            assert (await mine.last(JOB, JobScaled, 60)).event == numbered(2)

@@ -29,6 +29,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from reknit.core.security import authority
 from support.agents import until
 from support.hosts import Host, Hosts
 from support.launchers import Command, Place
@@ -240,6 +241,8 @@ class Training:
         """Start broker and services, on the port that they had before, and wait until they answer."""
         up = self._home(PLANE) / "up" / "up.json"
         up.unlink(missing_ok=True)
+        if os.environ.get("REKNIT_TEST_SECURED"):  # all of these tests once more, with keys
+            authority.create(self._home(PLANE) / "secure")
         self.up = self._start(PLANE, "up", "--foreground", "--host", self.hosts.hosts[PLANE].address)
         until(up.exists, "the control plane", START)
 

@@ -35,7 +35,7 @@ class Bandwidth:
         self.measured: dict[str, float] = {}  # node -> bytes a second; replaced, never changed
         self._context = context
         self._tls = MutualTls.of(context)
-        self._server = SideServer(_PURPOSE, lambda sock: sock.sendall(bytes(BYTES)))
+        self._server = SideServer(_PURPOSE, _send)
         self._listener: Listener | None = None
         self._due: dict[str, str] = {}  # node -> where it serves probes
         self._quiet = False  # the line belongs to the ring
@@ -87,6 +87,11 @@ class Bandwidth:
             peer_connection.dial(peer, hello, own.secret, given_up=lambda: self._quiet, made=id, tls=self._tls) as sock,
         ):
             self.measured = {**self.measured, peer.node: _rate(sock)}
+
+
+def _send(sock: socket.socket) -> None:
+    for _ in range(64):  # of an encrypted record nothing can be read until all of it has come
+        sock.sendall(bytes(BYTES // 64))
 
 
 def _rate(sock: socket.socket) -> float:
