@@ -130,7 +130,8 @@ ROWS = (
         "broker or control plane killed, stopped or cut off",
         "not by the ring",
         "no pause; a break meanwhile: 0.2 to 4.4 s after it is back",
-        "steps go on, nobody is left out; what breaks meanwhile is mended when it is back",
+        "steps go on, nobody is left out; the ring is closed over a worker that dies (0.9 s); "
+        "what else breaks meanwhile is mended when it is back",
         (_away("test_steps_go_on"), _away("test_what_breaks_meanwhile")),
     ),
     Row(
