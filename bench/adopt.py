@@ -11,12 +11,14 @@ runs it with as many processes, for its speed.
     samples_per_s_vs_ddp     reknit's steps a second by torchrun's, same global batch
     samples_once             the ledger proves that each sample was used once an epoch
 
-The scripts are those of github.com/pytorch/examples; `--examples` names a clone.
+The scripts are named in public_scripts.py. While a replacement starts, the others pause after each step: so the number
+of kills that a run has room for does not depend on how long a start takes. Nothing is measured meanwhile.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import hashlib
 import importlib.util
 import itertools
@@ -37,14 +39,16 @@ from typing import Any
 import machine
 import torch
 from figures import median_and_max
-from job import NAME, Job, NotInTime, wait_for
+from job import NAME, Job, Log, NotInTime, wait_for
 from offspring import Offspring
-from public_scripts import SCRIPTS, Public, clone, prepare
+from public_scripts import SCRIPTS, Public, prepare
+
+from reknit.core.events import WorldChanged
 
 WORKERS = 3
 SPEED = 0.95
 """Lowest ratio to torchrun's samples a second."""
-MOMENT = (0.3, 1.2)
+MOMENT = (0.1, 0.8)
 """A worker is killed so many seconds after all were at work, at random."""
 WITHIN = 280.0
 NOTING = Path(__file__).resolve().parent / "noting"
@@ -58,16 +62,12 @@ class Steps:
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "steps"
         self.folder.mkdir()
+        self.pause = folder / "steps.pause"
         self.env = {"BENCH_STEPS": str(self.folder), "PYTHONPATH": str(NOTING)}
 
     def times(self) -> dict[int, list[float]]:
         """Pid -> wall times."""
         return {int(f.name): [float(line) for line in f.read_text().split("\n")[:-1]] for f in self.folder.iterdir()}
-
-    def at_work(self, since: float) -> list[int]:
-        """Processes that live and have stepped since then."""
-        found = self.times().items()
-        return [pid for pid, times in found if times and times[-1] > since and Path(f"/proc/{pid}").exists()]
 
     def a_second(self) -> float:
         """Steps a second of the process that has most of them, its first ones left out."""
@@ -92,7 +92,7 @@ def _tensors(value: Any, path: str = "") -> Iterator[tuple[str, torch.Tensor]]:
         yield from _tensors(item, f"{path}.{name}")
 
 
-def under_reknit(script: Public, examples: Path, folder: Path, *, kills: int, seed: int) -> dict[str, Any]:
+def under_reknit(script: Public, clones: Path, folder: Path, *, kills: int, seed: int) -> dict[str, Any]:
     """Train once with `reknit run`; returns what came of it.
 
     Raises:
@@ -100,19 +100,22 @@ def under_reknit(script: Public, examples: Path, folder: Path, *, kills: int, se
     """
     home = folder / "home"
     home.mkdir()
-    changed = prepare(script, examples, home)
+    changed = prepare(script, clones, home, script.epochs[0])
     steps, draw = Steps(folder), random.Random(seed)
     args = [word.format(epochs=script.epochs[0]) for word in script.args]
     with Offspring() as offspring:
-        flags = ["--slots", str(WORKERS), "--seed", "1", "--max-restarts", "1000"]
-        job = Job(offspring, home, str(home / script.script), args, workers=WORKERS, flags=flags, env=steps.env)
+        flags = ["--slots", str(WORKERS), "--seed", "1", "--max-restarts", "1000", "--last-call", "60"]
+        env = {**steps.env, **script.env}
+        job = Job(offspring, home, str(home / script.script), args, workers=WORKERS, flags=flags, env=env)
         job.start()
-        recovered = []
+        recovered: list[float | None] = []
         try:
-            while len(recovered) < kills and (pids := _all_at_work(steps, job)):
-                time.sleep(draw.uniform(*MOMENT))
-                recovered.append(_kill_one(steps, job, draw, pids))
-            code = job.wait(WITHIN)
+            with job.listening() if kills else contextlib.nullcontext((None, Log())) as (_, log):
+                while len(recovered) < kills and (pids := _all_at_work(steps, job, log)):
+                    time.sleep(draw.uniform(*MOMENT))
+                    recovered.append(_kill_one(steps, job, draw, pids))
+            wait_for("the end of the job", job.ended, WITHIN, every=0.1)
+            code = job.wait(0)
         except NotInTime as error:
             raise NotInTime(f"{error}\n{job.printed()}") from error
         if code:
@@ -138,17 +141,30 @@ def _state(printed: str) -> str:
     return found[1]
 
 
-def _all_at_work(steps: Steps, job: Job) -> list[int]:
-    """Wait until all workers train; returns their pids, none if the run has ended."""
-    wait_for("workers", lambda: job.ended() or len(steps.at_work(time.time() - 0.5)) == WORKERS, WITHIN, every=0.05)
-    return [] if job.ended() else steps.at_work(time.time() - 1.0)
+def _all_at_work(steps: Steps, job: Job, log: Log) -> list[int]:
+    """Wait until all workers are members and train; returns their pids, none if the run has ended."""
+
+    def living() -> list[int]:
+        return [int(file.name) for file in steps.folder.iterdir() if Path("/proc", file.name).exists()]
+
+    def all_in() -> bool:
+        return len(log.of(WorldChanged)[-1].members) == WORKERS
+
+    steps.pause.touch()
+    wait_for("a replacement", lambda: job.ended() or len(living()) == WORKERS, WITHIN, every=0.02)
+    steps.pause.unlink()
+    wait_for("a world of all", lambda: job.ended() or all_in(), WITHIN, every=0.02)
+    return [] if job.ended() else living()
 
 
 def _kill_one(steps: Steps, job: Job, draw: random.Random, pids: list[int]) -> float | None:
     """Kill a worker; returns the seconds until all others have stepped after their longest pause, None at the end."""
     victim = draw.choice(pids)
     at = time.time()
-    os.kill(victim, signal.SIGKILL)
+    try:
+        os.kill(victim, signal.SIGKILL)
+    except ProcessLookupError:
+        return None
     others = [pid for pid in pids if pid != victim]
 
     def look() -> bool:
@@ -165,7 +181,7 @@ def _kill_one(steps: Steps, job: Job, draw: random.Random, pids: list[int]) -> f
     return round(max(ends), 4)
 
 
-def under_torchrun(script: Public, examples: Path, folder: Path) -> float:
+def under_torchrun(script: Public, clones: Path, folder: Path) -> float:
     """Train with torchrun; returns steps a second.
 
     Raises:
@@ -173,13 +189,13 @@ def under_torchrun(script: Public, examples: Path, folder: Path) -> float:
     """
     home = folder / "home"
     home.mkdir()
-    prepare(script, examples, home)
+    prepare(script, clones, home, script.epochs[1])
     steps = Steps(folder)
-    args = [word.format(epochs=script.epochs[1]) for word in script.args]
+    args = [word.format(epochs=script.epochs[1]) for word in (*script.args, *script.for_torchrun)]
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(WORKERS)]
     with Offspring() as offspring:
         log = folder / "printed.log"
-        env = {"OMP_NUM_THREADS": "1", **steps.env}
+        env = {"OMP_NUM_THREADS": "1", **steps.env, **script.env}
         process = offspring.start([*command, script.script, *args], tag="torchrun", log=log, env=env, cwd=home)
         wait_for("torchrun", lambda: process.poll() is not None, WITHIN, every=0.1)
         if process.returncode:
@@ -187,7 +203,7 @@ def under_torchrun(script: Public, examples: Path, folder: Path) -> float:
     return steps.a_second()
 
 
-def measured(name: str, examples: Path, *, kills: int, seed: int) -> dict[str, Any]:
+def measured(name: str, clones: Path, *, kills: int, seed: int) -> dict[str, Any]:
     """Measure one script and return its record."""
     script = SCRIPTS[name]
     missing = [package for package in script.needs if importlib.util.find_spec(package) is None]
@@ -197,9 +213,9 @@ def measured(name: str, examples: Path, *, kills: int, seed: int) -> dict[str, A
         folders = [Path(path, each) for each in ("calm", "killed", "torchrun")]
         for folder in folders:
             folder.mkdir()
-        calm = under_reknit(script, examples, folders[0], kills=0, seed=seed)
-        killed = under_reknit(script, examples, folders[1], kills=kills, seed=seed)
-        peer = under_torchrun(script, examples, folders[2])
+        calm = under_reknit(script, clones, folders[0], kills=0, seed=seed)
+        killed = under_reknit(script, clones, folders[1], kills=kills, seed=seed)
+        peer = under_torchrun(script, clones, folders[2])
     return {
         "script": name,
         "changed_lines": killed["changed_lines"],
@@ -233,7 +249,7 @@ def misses(found: list[dict[str, Any]], kills: int) -> list[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--examples", type=Path, help="a clone of github.com/pytorch/examples; else one is made")
+    parser.add_argument("--clones", type=Path, help="a folder with clones of their repositories; else they are made")
     parser.add_argument("--only", default=",".join(SCRIPTS), help="names of scripts, separated by commas")
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--seed", type=int, default=0, help="for the moments and the victims")
@@ -241,10 +257,10 @@ def main() -> int:
     args = parser.parse_args()
     found = []
     with tempfile.TemporaryDirectory(prefix="bench-") as path:
-        examples = args.examples or clone(Path(path))
+        clones = args.clones or Path(path)
         for name in args.only.split(","):
             try:
-                found.append(measured(name, examples, kills=args.kills, seed=args.seed))
+                found.append(measured(name, clones, kills=args.kills, seed=args.seed))
             except NotInTime as error:
                 found.append({"script": name, "skipped": str(error)})
             print(found[-1], file=sys.stderr, flush=True)

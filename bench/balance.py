@@ -69,13 +69,14 @@ def turn(offspring: Offspring, home: Path, name: str, groups: Sequence[Path], st
     args = [str(folder), *how, "--steps", str(steps)]
     if name == "ddp":
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(len(SHARES))]
-        command += [str(SCRIPTS / "steps_uneven.py"), *args[:-1], str(steps // 2), "--ddp"]
+        command += [str(SCRIPTS / "steps_uneven.py"), *args[:-1], str(steps // 3), "--ddp"]
         env = {"OMP_NUM_THREADS": "1"}
         process = offspring.start(command, tag="ddp", log=home / "printed.log", env=env, cwd=folder)
         wait_for("the end of DDP", lambda: process.poll() is not None, WITHIN, every=0.1)
         code = process.returncode
     else:
-        job = Job(offspring, home, "steps_uneven.py", args, workers=len(SHARES))
+        # the slow one is slow to start, too: the others wait for it
+        job = Job(offspring, home, "steps_uneven.py", args, workers=len(SHARES), flags=["--last-call", str(WITHIN)])
         job.start()
         code = job.wait(WITHIN)
     if code:
@@ -118,7 +119,7 @@ def played(steps: int, *, simulated: bool) -> dict[str, Any]:
         held_to(() if simulated else SHARES) as groups,
         Offspring() as offspring,
     ):
-        home, before = Path(path) / "home", machine.Busy.now()
+        home = Path(path) / "home"
         home.mkdir()
         try:
             folders = {name: turn(offspring, home, name, groups, steps) for name in ("first", "again", "ddp")}
@@ -137,7 +138,6 @@ def played(steps: int, *, simulated: bool) -> dict[str, Any]:
             "hash_equal": len(hashes) == 2 * len(SHARES) and len(set(hashes)) == 1,
             "remembered": begins_with == first[-1][0],
             "steps_per_s": {"even": first[0][1], "balanced": first[-1][1], "again": again[-1][1], "ddp": ddp[-1][1]},
-            "busy": machine.Busy.now().others_since(before),
         }
 
 
@@ -164,7 +164,7 @@ def main() -> int:
         epilog=f"Exit status 1 if a ratio is below {BAR:g}, or bits differ.",
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=120, help="of each turn; DDP half of them")
+    parser.add_argument("--steps", type=int, default=90, help="of each turn; DDP a third of them")
     parser.add_argument(
         "--simulated", action="store_true", help="workers wait for each sample; needs no control groups"
     )

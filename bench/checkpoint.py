@@ -7,7 +7,9 @@ process, and only what the loop sees counts:
     stall_ms     by how much the steps after a save took longer than the others, all together
     durable_ms   from the end of the step whose state it is until all of it is on disk, and counts as a checkpoint
     restore_s    from files that are not in the kernel's memory into the model
-    overhead_pct what a checkpoint every 10 steps takes of the throughput of the transformer of `throughput.py`
+    overhead_pct what a checkpoint every 10 steps takes of the throughput of the transformer of `throughput.py`, where
+                 a core is left to write it: with two workers, on two cores with one. `overhead_by_workers` has both,
+                 and what the host of a virtual machine took of the cores meanwhile, for its disk say (`steal_pct`)
 
 Medians over all saves of all rounds.
 """
@@ -26,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import machine
+import psutil
 from job import NAME, SCRIPTS, Job, NotInTime, wait_for
 from offspring import Offspring
 
@@ -36,7 +39,7 @@ STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
 """Bars: of DCP's stall, of its time until all is on disk, and percent of the throughput."""
 WINDOW = 10
 """Steps after a save in which all that it costs is seen; the others until the next one are without."""
-WITHIN = 150.0
+WITHIN = 400.0
 Turn = dict[str, list[float]]
 
 
@@ -98,25 +101,42 @@ def turn(system: str, mb: int, saves: int) -> Turn:
         }
 
 
-def overhead(workers: int, saves: int) -> list[float]:
-    """Return for each checkpoint of the transformer what percent of `WINDOW` steps it takes."""
+def overheads(ended: Sequence[float], saves: Sequence[int]) -> list[float]:
+    """Return for each save, one every `WINDOW` steps, what percent of their time it takes; arguments as `costs`.
+
+    The first half of them, in which it is written, is compared with the halves before and behind it: a machine's speed
+    wanders by more than is to be measured.
+    """
+    half = WINDOW // 2
+    found = []
+    for step in saves:
+        before, during, behind = (ended[at - 1 + half] - ended[at - 1] for at in (step - half, step, step + half))
+        found.append(100 * (during - (before + behind) / 2) / (before + behind))
+    return found
+
+
+def overhead(workers: int, saves: int) -> dict[str, Any]:
+    """Train the transformer with a checkpoint every `WINDOW` steps, and say what that takes.
+
+    Raises:
+        NotInTime: the disk is too slow for steps without any writing to be left between two checkpoints.
+    """
+    steps = WINDOW * (saves + 2)
+    args = ["--system", "reknit", "--every", str(WINDOW), "--steps", str(steps), "--slots", str(workers)]
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
-        every = 2 * WINDOW
-        args = [
-            "--system",
-            "reknit",
-            "--every",
-            str(every),
-            "--steps",
-            str(every * (saves + 1)),
-            "--slots",
-            str(workers),
-        ]
+        stolen = psutil.cpu_times().steal
         told = train("reknit", Path(path), offspring, args, workers)
-        ended, steps = told["ended"], [step for step in told["durable"] if step < every * (saves + 1)]
-        lost = costs(ended, steps)
-        calm = (ended[-1] - ended[3] - sum(lost)) / (len(ended) - 4)
-        return [100 * one / (WINDOW * calm) for one in lost]
+        stolen = psutil.cpu_times().steal - stolen
+    ended = told["ended"]
+    durable = {step: at for step, at in told["durable"].items() if WINDOW < step <= steps - WINDOW}
+    if 2 * sum(at < ended[step - 1 + WINDOW // 2] for step, at in durable.items()) <= saves:
+        raise NotInTime(f"most checkpoints were not on disk within {WINDOW // 2} steps")
+    each = overheads(ended, [*durable])
+    return {
+        "pct": round(statistics.median(each), 2),
+        "each_pct": [round(one, 1) for one in each],
+        "steal_pct": round(100 * stolen / machine.cores() / (ended[-1] - ended[0]), 2),
+    }
 
 
 def misses(found: Mapping[str, Any]) -> list[str]:
@@ -139,7 +159,6 @@ def main() -> int:
     parser.add_argument("--mb", type=int, default=400, help="size of the state")
     parser.add_argument("--saves", type=int, default=2, help="in each turn")
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--workers", type=int, default=2, help="that train the transformer")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
     args = parser.parse_args()
     measured: dict[str, Turn] = {system: defaultdict(list) for system in SYSTEMS}
@@ -152,8 +171,8 @@ def main() -> int:
         system: {name: round(statistics.median(values), 2) for name, values in one.items()}
         for system, one in measured.items()
     }
-    lost = overhead(args.workers, 3 * args.saves)
-    found |= {"overhead_pct": round(statistics.median(lost), 2), "overheads_pct": [round(one, 1) for one in lost]}
+    lost = {workers: overhead(workers, 3 * args.saves) for workers in (1, 2)}
+    found |= {"overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"], "overhead_by_workers": lost}
     missed = misses(found)
     print(json.dumps(found | {"missed": missed, "machine": machine.describe()}, indent=2) if args.json else found)
     for miss in missed:

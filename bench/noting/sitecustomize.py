@@ -1,7 +1,8 @@
 """Notes what happens in a process, where `PYTHONPATH` names this folder: Python imports this file by its name.
 
     BENCH_NOTES=FILE    when it hears of a world: `pid`, `seq` in the log, `time` (wall)
-    BENCH_STEPS=FOLDER  when an optimizer has stepped: a file for each process, a line with the wall time for each step
+    BENCH_STEPS=FOLDER  when an optimizer has stepped: a file for each process, a line with the wall time for each step;
+                        while there is a file FOLDER.pause it waits there, a second at most
 
 The process is not changed otherwise, and nothing is imported here that it would not import itself.
 """
@@ -59,7 +60,15 @@ def _note_arrivals(module):
 
 def _note_steps(module):
     folder = os.environ["BENCH_STEPS"]
-    module.register_optimizer_step_post_hook(lambda *_: _note(f"{folder}/{os.getpid()}", f"{time.time()!r}\n"))
+
+    def stepped(*_):
+        _note(f"{folder}/{os.getpid()}", f"{time.time()!r}\n")
+        for _ in range(50):
+            if not os.access(f"{folder}.pause", os.F_OK):
+                break
+            time.sleep(0.02)
+
+    module.register_optimizer_step_post_hook(stepped)
 
 
 if os.environ.get("BENCH_NOTES"):

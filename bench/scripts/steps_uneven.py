@@ -8,6 +8,7 @@ sha256 of its state.
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import time
 from pathlib import Path
@@ -56,18 +57,18 @@ def with_reknit(args: argparse.Namespace) -> None:
 def with_ddp(args: argparse.Namespace) -> None:
     dist.init_process_group("gloo")
     rank, size = dist.get_rank(), dist.get_world_size()
-    enter(args.groups, rank)
     workload = WORKLOADS[args.model]
     data = workload.data()
     sampler = DistributedSampler(data, size, rank, seed=0)
     loader = DataLoader(data, BATCH // size, sampler=sampler, drop_last=True)
     model = DistributedDataParallel(workload.model())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    enter(args.groups, rank)
     diary = Diary(args.folder, f"rank-{rank}")
     step = 0
     while step < args.steps:
         sampler.set_epoch(step)
-        for x, y in loader:
+        for x, y in itertools.islice(loader, args.steps - step):
             optimizer.zero_grad()
             time.sleep(args.elsewhere * len(x) * (3 if rank == 2 else 1))
             workload.loss(model(x), y).backward()

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from checkpoint import WINDOW, costs, misses
+from checkpoint import WINDOW, costs, misses, overheads
 
 
 def test_a_save_costs_what_the_steps_after_it_take_longer():
@@ -16,6 +16,12 @@ def test_a_save_costs_what_the_steps_after_it_take_longer():
     ended = [*itertools.accumulate(took)]
     assert costs(ended, [20, 40]) == pytest.approx([0.75, 0.0])
     assert costs(ended, [20 + WINDOW]) == pytest.approx([0.0])
+
+
+def test_a_machine_that_gets_slower_is_no_overhead():
+    took = [1.0 + 0.01 * (step - 22) for step in range(50)]
+    took[20] += 0.4
+    assert overheads([*itertools.accumulate(took)], [20, 30]) == pytest.approx([4.0, 0.0], abs=1e-9)
 
 
 @pytest.mark.parametrize(
