@@ -28,6 +28,8 @@ $(READY): pyproject.toml constraints.txt
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { $(new-venv); }
 	@echo "Installing into $(VENV). The first time takes some minutes: torch is large."
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[examples]'
+	@# pip compiles nothing of an editable install, and under PYTHONDONTWRITEBYTECODE each process would do it anew
+	@$(BIN)/python -m compileall -q src services worker
 	@$(BIN)/python -c "import torch; print('torch', torch.__version__, \
 		'for the GPU here' if torch.cuda.is_available() else 'for CPUs' if not torch.version.cuda else 'for CUDA, but no GPU is here: \
 	make clean, then PIP_EXTRA_INDEX_URL=$(CPU_TORCH) make setup gets a far smaller one')"

@@ -1,54 +1,94 @@
-"""A script that uses a framework's Trainer and knows nothing of reknit: under `reknit run` it gets the one of the ring.
+"""A script that uses a framework's own Trainer: under `reknit run` that trains in the ring.
 
-Otherwise each worker would train a model of its own, and all would write the same files.
+Otherwise each worker would train a model of its own, and all would write the same files. The script's source need not
+show it: a Trainer may be made by `LightningCLI`, from a configuration, or in an installed package. So it is the
+library's method that is taken over, whoever calls it.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib
-import sys
+from types import ModuleType
+from typing import Any
+
+import wrapt
 
 from reknit.core.errors import UsageError
+from reknit.worker.process import script_misuse
+from reknit.worker.session import current_session
+from reknit.worker.session.session_without_ring import LeaseSession
 from reknit.worker.torchrun_script.recognise import sources
 
-_THEIRS = {"transformers": ("transformers", "trl"), "lightning": ("lightning",)}
-"""Framework -> packages whose `Trainer` is its own, or is made of it."""
+_SERVED = (
+    ("transformers.trainer", "train", "reknit.transformers", "RingTraining"),
+    ("lightning.pytorch.trainer.trainer", "fit", "reknit.lightning", "Trainer"),
+)
+"""Module of a `Trainer`, its method that trains; module and name of the class that does so in a ring."""
+_OWN_LOOP = "write the loop with the ring's steps (docs/script.md), or start the script with `reknit run --restart`"
+_REFUSED = (
+    ("pytorch_lightning", "Trainer.fit", "import lightning.pytorch as pl: the same under its newer name"),
+    ("lightning.fabric", "Fabric.backward", _OWN_LOOP),
+    ("lightning_fabric", "Fabric.backward", _OWN_LOOP),
+    ("keras", "Model.fit", f"on torch a Keras model is a torch module: {_OWN_LOOP}"),
+)
+"""Module, method that would train without the ring, and what to do instead."""
 
 
 def serve(script: str, module: bool = False) -> None:
-    """Before the script is run in a worker: have `from transformers import Trainer` give `reknit.transformers.Trainer`.
+    """Prepare a worker for a script; nothing is imported that the script would not import.
 
     Args:
         script: its path, or its name if it is a `module`.
         module: see `script`.
-
-    Raises:
-        UsageError: it uses a framework under a name by which it cannot be served.
     """
-    uses, fits, packages = False, False, set[str]()
-    for text, names in sources(script, module):
-        uses |= b"Trainer" in text
-        fits |= b".fit(" in text
-        packages |= {name.partition(".")[0] for name in names}
-    if "keras" in packages and fits and "reknit" not in packages:
-        raise UsageError(
-            "Keras goes through its steps itself in model.fit, and each worker would train a model of its own",
-            hint="write the loop with the ring's steps (docs/script.md): on torch a Keras model is a torch module; or "
-            "have Keras train in several processes itself, by torch.distributed and `reknit run --restart`",
+    for theirs, *ours in _SERVED:
+        wrapt.register_post_import_hook(functools.partial(_take_over, *ours), theirs)
+    for theirs, *why in _REFUSED:
+        wrapt.register_post_import_hook(functools.partial(_refuse, *why), theirs)
+    if not any(name.partition(".")[0] == "reknit" for _, names in sources(script, module) for name in names):
+        wrapt.register_post_import_hook(
+            lambda found: found.register_optimizer_step_post_hook(_say_if_alone), "torch.optim.optimizer"
         )
-    if not uses or "reknit" in packages:
-        return
-    if "pytorch_lightning" in packages:
-        raise UsageError(
-            "the script imports pytorch_lightning, and each worker would train a model of its own",
-            hint="import lightning.pytorch as pl: the same under its newer name",
+
+
+def _in_session() -> bool:
+    """The ring is joined, or the script trains by itself for each leased shard, as it means to."""
+    session = current_session.current()
+    return session is not None and (session.at_work > 0 or not isinstance(session, LeaseSession))
+
+
+def _take_over(method: str, home: str, name: str, module: ModuleType) -> None:
+    plain = getattr(module.Trainer, method)
+
+    @functools.wraps(plain)
+    def in_ring(trainer: Any, /, *args: Any, **options: Any) -> Any:
+        if _in_session():
+            return plain(trainer, *args, **options)
+        ours, kind = getattr(importlib.import_module(home), name), type(trainer)
+        if kind is module.Trainer:
+            trainer.__class__ = ours
+        elif not issubclass(kind, ours):  # as if it had been derived from ours
+            trainer.__class__ = type(kind.__name__, (kind, ours), {"__module__": kind.__module__})
+        return getattr(ours, method)(trainer, *args, **options)
+
+    setattr(module.Trainer, method, in_ring)
+
+
+def _refuse(path: str, hint: str, module: ModuleType) -> None:
+    def refused(plain: Any, _instance: Any, args: Any, options: Any) -> Any:
+        if _in_session():
+            return plain(*args, **options)
+        raise UsageError(f"with {module.__name__}.{path} each worker would train a model of its own", hint=hint)
+
+    wrapt.wrap_function_wrapper(module, path, refused)
+
+
+def _say_if_alone(*_: object) -> None:
+    """An optimizer has stepped. Not refused: a search for a learning rate may come before the training."""
+    if current_session.current() is None and not current_session.trained():
+        script_misuse.tell(
+            "alone",
+            "an optimizer steps outside of the ring: this worker trains a model of its own, and nothing is shared or "
+            "kept. Wrap the model in DistributedDataParallel (docs/torchrun.md), or use ring.steps (docs/script.md)",
         )
-    for framework, theirs in _THEIRS.items():
-        if packages.isdisjoint(theirs):
-            continue
-        ours = importlib.import_module(f"reknit.{framework}")
-        for home in (framework, f"{framework}.pytorch"):
-            if home in sys.modules:
-                for name in ours.__all__:
-                    if hasattr(sys.modules[home], name):
-                        setattr(sys.modules[home], name, getattr(ours, name))

@@ -50,7 +50,7 @@ def begin() -> None:
 
 
 def served() -> None:
-    """Remember who may have something of ours: `from transformers import Trainer` gives another one from now on."""
+    """Remember who may have something of ours: `from accelerate import Accelerator` gives another one now."""
     global _served  # noqa: PLW0603  # as above
     _served = frozenset(sys.modules)
 
@@ -110,7 +110,7 @@ def installed(name: str, module: object) -> bool:
 
 
 def _has_ours(module: ModuleType) -> bool:
-    """True for `from transformers import Trainer` in a library, and for a class that is made of that."""
+    """True for `from accelerate import Accelerator` in a library, and for a class that is made of that."""
     if module.__name__.startswith(_OURS) or module.__name__ == "reknit":
         return False
     # by its type: `isinstance` asks the value for its class, and tensorboard's flags then read the command line

@@ -98,7 +98,9 @@ class Exchange(SharedState):
             self.computing.clear()
             if not self.learning:
                 self._prune()
-            self.cv.notify_all()
+            # as a rule the engine waits for our slots now: woken for nothing, it would take the processor from them
+            if not (self.reducing and step == self.step and self.own_slots() and not self.computed):
+                self.cv.notify_all()
 
     def verified(self, step: int, digest: int, *, before: int = 0, state: int = 0, sketch: int = 0) -> None:
         """The digest that was asked for by `Verify`; `state`: after the last step, that of all that is tracked."""

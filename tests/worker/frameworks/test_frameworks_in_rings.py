@@ -11,8 +11,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from reknit.core.errors import UsageError
-from reknit.worker.frameworks import unchanged_script
 from support import steered_jobs
 from support.launchers import Place
 
@@ -28,13 +26,17 @@ def place(tmp_path: Path) -> Iterator[Place]:
         place.clean()
 
 
-def test_keras_is_refused_by_name(tmp_path: Path) -> None:
-    script = tmp_path / "train.py"
-    script.write_text("import keras\nkeras.Sequential().fit([1], [2])\n")
-    with pytest.raises(UsageError, match="Keras goes through its steps itself"):
-        unchanged_script.serve(str(script))
-    script.write_text("import keras\nimport reknit\nkeras.Sequential()\n")
-    unchanged_script.serve(str(script))
+@pytest.mark.timeout(280)
+def test_a_trainer_is_served_or_refused_however_it_was_come_by(tmp_path: Path) -> None:
+    script = str(SCRIPTS / "indirect_trainers.py")
+    serve = f"from reknit.worker.frameworks.unchanged_script import serve; serve({script!r})"
+    command = [sys.executable, "-c", f"{serve}; import runpy; runpy.run_path({script!r}, run_name='__main__')"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "an optimizer steps outside of the ring" in done.stderr
+    assert "older name: with pytorch_lightning.Trainer.fit each worker would train a model of its own" in done.stdout
+    assert "fabric: with lightning.fabric.Fabric.backward each worker" in done.stdout
+    assert "lightning: 4 steps in a ring of 1" in done.stdout
+    assert "transformers: 1 call, 2 steps in a ring of 1" in done.stdout
 
 
 @pytest.mark.slow
@@ -57,6 +59,7 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
             run = place.start("run", *flags, str(unchanged), str(folder), "20", "0.5", env=env)
             steered_jobs.kill_some(place, kind, run, kills=3, workers=3, chance=random.Random(kind))
             assert run.wait(120) == 0, run.shown
+            assert "outside of the ring" not in run.shown
             assert place.json("ledger", "verify", "--job", kind)["ok"]
         ends.append(torch.load(folder / "end"))
     steered_jobs.assert_same(*ends)
