@@ -19,6 +19,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import math
 import statistics
 import sys
 import tempfile
@@ -43,18 +44,22 @@ WITHIN = 400.0
 Turn = dict[str, list[float]]
 
 
-def costs(ended: Sequence[float], saves: Sequence[int], window: int = WINDOW) -> list[float]:
-    """Return for each save the seconds by which the steps after it took longer than those without one.
+def cost(ended: Sequence[float], saves: Sequence[int], window: int, calm: int) -> tuple[float, float]:
+    """Return the seconds by which the steps after a save take longer, all together, and those of a step without one.
+
+    A machine's speed wanders by more than is to be measured, and now and then a step is computed twice to check it. So
+    each save is compared with the steps around it, and of the first, second, … step after a save the median counts.
 
     Args:
         ended: when each step ended.
         saves: after how many steps the state was saved.
+        window: steps after a save in which it may cost something.
+        calm: steps from there to the next save.
     """
-    took = [later - earlier for earlier, later in itertools.pairwise(ended)]  # of step 1, 2, …
-    with_one = {step + i for step in saves for i in range(window)}
-    # the first steps are slow whoever trains
-    without = statistics.median(t for step, t in enumerate(took, 1) if step not in with_one and step > 3)
-    return [sum(t - without for t in took[step - 1 : step - 1 + window]) for step in saves]
+    took = [math.nan, *(later - earlier for earlier, later in itertools.pairwise(ended))]
+    usual = {at: statistics.median(took[at - calm : at] + took[at + window : at + window + calm]) for at in saves}
+    longer = sum(statistics.median(took[at + later] - usual[at] for at in saves) for later in range(window))
+    return longer, statistics.median(usual.values())
 
 
 def train(system: str, folder: Path, offspring: Offspring, args: Sequence[str], workers: int) -> dict[str, Any]:
@@ -95,24 +100,10 @@ def turn(system: str, mb: int, saves: int) -> Turn:
         process = offspring.start(command, tag="restore", log=folder / "printed.log", env={}, cwd=folder)
         wait_for("the state", lambda: process.poll() is not None, WITHIN, every=0.05)
         return {
-            "stall_ms": [1e3 * cost for cost in costs(told["ended"], [*durable])],
+            "stall_ms": [1e3 * cost(told["ended"], [*durable], WINDOW, every - WINDOW)[0]],
             "durable_ms": [1e3 * (at - told["ended"][step - 1]) for step, at in durable.items()],
             "restore_s": [float((folder / "restored").read_text())],
         }
-
-
-def overheads(ended: Sequence[float], saves: Sequence[int]) -> list[float]:
-    """Return for each save, one every `WINDOW` steps, what percent of their time it takes; arguments as `costs`.
-
-    The first half of them, in which it is written, is compared with the halves before and behind it: a machine's speed
-    wanders by more than is to be measured.
-    """
-    half = WINDOW // 2
-    found = []
-    for step in saves:
-        before, during, behind = (ended[at - 1 + half] - ended[at - 1] for at in (step - half, step, step + half))
-        found.append(100 * (during - (before + behind) / 2) / (before + behind))
-    return found
 
 
 def overhead(workers: int, saves: int) -> dict[str, Any]:
@@ -131,10 +122,10 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
     durable = {step: at for step, at in told["durable"].items() if WINDOW < step <= steps - WINDOW}
     if 2 * sum(at < ended[step - 1 + WINDOW // 2] for step, at in durable.items()) <= saves:
         raise NotInTime(f"most checkpoints were not on disk within {WINDOW // 2} steps")
-    each = overheads(ended, [*durable])
+    longer, usual = cost(ended, [*durable], WINDOW // 2, WINDOW // 2)
     return {
-        "pct": round(statistics.median(each), 2),
-        "each_pct": [round(one, 1) for one in each],
+        "pct": round(100 * longer / (WINDOW * usual), 2),
+        "step_ms": round(1e3 * usual),
         "steal_pct": round(100 * stolen / machine.cores() / (ended[-1] - ended[0]), 2),
     }
 
@@ -157,8 +148,8 @@ def main() -> int:
         description=(__doc__ or "").splitlines()[0], epilog="Exit status 1 if a bar is missed."
     )
     parser.add_argument("--mb", type=int, default=400, help="size of the state")
-    parser.add_argument("--saves", type=int, default=2, help="in each turn")
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--saves", type=int, default=4, help="in each turn; of the transformer three times as many")
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
     args = parser.parse_args()
     measured: dict[str, Turn] = {system: defaultdict(list) for system in SYSTEMS}

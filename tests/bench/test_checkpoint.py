@@ -6,22 +6,17 @@ import itertools
 
 import pytest
 
-from checkpoint import WINDOW, costs, misses, overheads
+from checkpoint import cost, misses
 
 
-def test_a_save_costs_what_the_steps_after_it_take_longer():
-    took = [9.0, 9.0, 9.0, *[1.0] * 60]
-    took[20] += 0.5  # the step that follows the save
-    took[22] += 0.25  # while it is written
-    ended = [*itertools.accumulate(took)]
-    assert costs(ended, [20, 40]) == pytest.approx([0.75, 0.0])
-    assert costs(ended, [20 + WINDOW]) == pytest.approx([0.0])
-
-
-def test_a_machine_that_gets_slower_is_no_overhead():
-    took = [1.0 + 0.01 * (step - 22) for step in range(50)]
-    took[20] += 0.4
-    assert overheads([*itertools.accumulate(took)], [20, 30]) == pytest.approx([4.0, 0.0], abs=1e-9)
+def test_a_save_costs_what_the_steps_after_it_take_longer_on_a_machine_that_gets_slower():
+    took, saves = [1.0 + 0.01 * (step - 32) for step in range(60)], [20, 30, 40]
+    took[31] += 1.0  # has nothing to do with a save
+    assert cost([*itertools.accumulate(took)], saves, 5, 5) == pytest.approx((0.0, 1.0), abs=1e-9)
+    for step in saves:
+        took[step] += 0.5
+        took[step + 2] += 0.25  # while it is written
+    assert cost([*itertools.accumulate(took)], saves, 5, 5) == pytest.approx((0.75, 1.0))
 
 
 @pytest.mark.parametrize(

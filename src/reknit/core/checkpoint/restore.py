@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,8 @@ from .manifest import Manifest, StoredFile, check_file, read_manifest
 from .newest import newest
 from .storage_interface import Folder
 from .tensor_layout import Entry, Index, Layout, chunk_span
+
+_AT_ONCE = 4  # files: one is checked while others are waited for
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,14 +37,17 @@ def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | No
     Chunks that hold nothing of the `wanted` tensors are not read, and take no memory.
     """
     manifest, index = read_index(path)
-    memory = np.empty(index.layout.total, np.uint8).data
+    memory = np.empty(index.layout.total, np.uint8)
     entries = None if wanted is None else wanted(index.layout)
-    for stored in manifest.chunks:
+
+    def fill(stored: StoredFile) -> None:
         first, end = chunk_span(index.layout.total, index.chunk_bytes, stored.number)
-        if entries is not None and not any(one.offset < end and first < one.offset + one.size for one in entries):
-            continue
-        memory[first:end] = _tensor(_read(path, stored), end - first, f"{path.name}/{stored.file}")
-    return Restored(manifest, index.layout, memory, index.script)
+        if entries is None or any(one.offset < end and first < one.offset + one.size for one in entries):
+            memory[first:end] = _tensor(_read(path, stored), end - first, f"{path.name}/{stored.file}")
+
+    with ThreadPoolExecutor(_AT_ONCE, "checkpoint-read") as pool:
+        list(pool.map(fill, manifest.chunks))
+    return Restored(manifest, index.layout, memory.data, index.script)
 
 
 def read_index(path: Folder) -> tuple[Manifest, Index]:
