@@ -62,7 +62,6 @@ class Steps:
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "steps"
         self.folder.mkdir()
-        self.pause = folder / "steps.pause"
         self.env = {"BENCH_STEPS": str(self.folder), "PYTHONPATH": str(NOTING)}
 
     def times(self) -> dict[int, list[float]]:
@@ -148,12 +147,16 @@ def _all_at_work(steps: Steps, job: Job, log: Log) -> list[int]:
         return [int(file.name) for file in steps.folder.iterdir() if Path("/proc", file.name).exists()]
 
     def all_in() -> bool:
-        return len(log.of(WorldChanged)[-1].members) == WORKERS
+        return [len(world.members) for world in log.of(WorldChanged)[-1:]] == [WORKERS]
 
-    steps.pause.touch()
-    wait_for("a replacement", lambda: job.ended() or len(living()) == WORKERS, WITHIN, every=0.02)
-    steps.pause.unlink()
-    wait_for("a world of all", lambda: job.ended() or all_in(), WITHIN, every=0.02)
+    pauses = [Path(f"{steps.folder}.{pid}") for pid in living()]
+    for pause in pauses:
+        pause.touch()
+    wait_for("a world of all", lambda: job.ended() or (len(living()) == WORKERS and all_in()), WITHIN, every=0.02)
+    for pause in pauses:
+        pause.unlink()
+    since = time.time()
+    wait_for("a step", lambda: job.ended() or max(map(max, steps.times().values())) > since, WITHIN, every=0.05)
     return [] if job.ended() else living()
 
 

@@ -88,7 +88,7 @@ SCRIPTS = {
         "distributed/ddp-tutorial-series",
         "multigpu_torchrun.py",
         ("{epochs}", "1"),
-        epochs=(150, 60),
+        epochs=(200, 60),
         result="snapshot.pt",
     ),
     "minGPT-ddp": Public(

@@ -2,7 +2,7 @@
 
     BENCH_NOTES=FILE    when it hears of a world: `pid`, `seq` in the log, `time` (wall)
     BENCH_STEPS=FOLDER  when an optimizer has stepped: a file for each process, a line with the wall time for each step;
-                        while there is a file FOLDER.pause it waits there, a second at most
+                        while there is a file FOLDER.PID it waits there, half a second at most
 
 The process is not changed otherwise, and nothing is imported here that it would not import itself.
 """
@@ -63,8 +63,8 @@ def _note_steps(module):
 
     def stepped(*_):
         _note(f"{folder}/{os.getpid()}", f"{time.time()!r}\n")
-        for _ in range(50):
-            if not os.access(f"{folder}.pause", os.F_OK):
+        for _ in range(25):
+            if not os.access(f"{folder}.{os.getpid()}", os.F_OK):
                 break
             time.sleep(0.02)
 
