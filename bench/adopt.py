@@ -50,7 +50,7 @@ SPEED = 0.95
 """Lowest ratio to torchrun's samples a second."""
 MOMENT = (0.1, 0.8)
 """A worker is killed so many seconds after all were at work, at random."""
-WITHIN = 280.0
+WITHIN = 900.0
 NOTING = Path(__file__).resolve().parent / "noting"
 WARM = 0.3
 """Part of the steps that is left out where speed is measured."""

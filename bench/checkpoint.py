@@ -148,7 +148,7 @@ def main() -> int:
         description=(__doc__ or "").splitlines()[0], epilog="Exit status 1 if a bar is missed."
     )
     parser.add_argument("--mb", type=int, default=400, help="size of the state")
-    parser.add_argument("--saves", type=int, default=4, help="in each turn; of the transformer three times as many")
+    parser.add_argument("--saves", type=int, default=10, help="in each turn; with fewer the stall is mostly noise")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
     args = parser.parse_args()
@@ -162,7 +162,7 @@ def main() -> int:
         system: {name: round(statistics.median(values), 2) for name, values in one.items()}
         for system, one in measured.items()
     }
-    lost = {workers: overhead(workers, 3 * args.saves) for workers in (1, 2)}
+    lost = {workers: overhead(workers, args.saves) for workers in (1, 2)}
     found |= {"overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"], "overhead_by_workers": lost}
     missed = misses(found)
     print(json.dumps(found | {"missed": missed, "machine": machine.describe()}, indent=2) if args.json else found)

@@ -21,6 +21,7 @@ from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
 
 from reknit.core.errors import UsageError
+from reknit.core.settings.child_process_env import WORKER
 from reknit.lightning import Trainer
 
 
@@ -103,6 +104,17 @@ def compare(ours: Any, theirs: Any) -> None:
             rows.append([{k: float(v) for k, v in row.items() if v} for row in csv.DictReader(file)])
     assert rows[0] == [pytest.approx(row, rel=1e-4) for row in rows[1]]
     assert (ours.global_step, ours.current_epoch) == (theirs.global_step, theirs.current_epoch)
+
+
+def test_a_worker_that_is_asked_to_leave_finishes_its_validation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Asked(Module):
+        def on_validation_start(self) -> None:
+            monkeypatch.setenv(WORKER, "under a launcher")
+            self.trainer._signal_connector.received_sigterm = True
+
+    assert trained(Trainer, tmp_path, Asked(), max_epochs=1, num_sanity_val_steps=0).model.epochs == 1
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,6 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         call._call_lightning_module_hook(trainer, "on_train_batch_end", outputs, self._batch, index)
         connector.on_batch_end()
         connector.update_train_step_metrics()
-        trainer._signal_connector.received_sigterm = False  # the ring lets this worker go at a step's end
 
     def _accumulate(self, step: Step, index: int) -> torch.Tensor:
         """Compute this worker's micro-batches; afterwards the gradient is there, on each worker."""

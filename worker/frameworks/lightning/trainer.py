@@ -24,6 +24,12 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
 
     accumulate_grad_batches: int
 
+    @property
+    def received_sigterm(self) -> bool:
+        """The ring lets a worker go at a step's end; Lightning would break off a validation that the others finish."""
+        in_ring = bool(os.environ.get(WORKER)) and self.state.fn == "fit"
+        return not in_ring and super().received_sigterm
+
     def fit(self, model: lightning.LightningModule, *args: Any, **options: Any) -> None:
         """Train, as `lightning.Trainer.fit`; once in a script.
 
