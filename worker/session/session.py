@@ -89,10 +89,7 @@ class Session:
         """Workers of the newest running world, in ring order, less the dead that its ring is closed over."""
         if self.running is None:
             return ()
-        hearing, shared = self.running.hearing, self.running.shared
-        if shared.without and shared.generation == hearing.members_of:
-            return tuple(worker for worker in hearing.members if worker not in shared.without)
-        return hearing.members if self._bus is not None else (self.context.worker,)
+        return self.running.hearing.members if self._bus is not None else (self.context.worker,)
 
     @property
     def lead(self) -> str:

@@ -31,12 +31,20 @@ class Hearing:
     """Hands each event to whom it concerns."""
 
     def __init__(self, shared: Exchange, engine: Engine, saving: Saving, chaos: Chaos) -> None:
-        self.members: tuple[str, ...] = ()  # workers of the newest running world, in ring order
-        self.members_of = 0  # generation of that world
+        self._members: tuple[str, ...] = ()
+        self.members_of = 0  # generation of the newest running world
         self._shared = shared
         self._engine = engine
         self._saving = saving
         self._chaos = chaos
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """Workers of the newest running world, in ring order, less the dead that its ring is closed over."""
+        shared = self._shared
+        if shared.without and shared.generation == self.members_of:
+            return tuple(worker for worker in self._members if worker not in shared.without)
+        return self._members
 
     def hear(self, received: Received) -> None:
         """An event of the job."""
@@ -44,7 +52,11 @@ class Hearing:
         match event:
             case WorldChanged():
                 if event.status == "running":
-                    self.members, self.members_of = tuple(m.worker for m in event.members), event.generation
+                    # the dead one that we replace has our name: we are not the lead because it was
+                    there = (
+                        m for m in event.members if m.worker != shared.worker or m.incarnation == shared.incarnation
+                    )
+                    self._members, self.members_of = tuple(m.worker for m in there), event.generation
                 engine.on_world(event, received.trace)
             case ShardsPlanned():
                 engine.on_plan(Plan(event.generation, event.version, event.ranges))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from reknit.core.events import RingRepaired
 from reknit.worker.agent.cluster import death_notices
 from reknit.worker.process.liveness_lock import Lifeline
+from reknit.worker.training_loop.job_event_listener import Hearing
 from support.breaks import SLOTS, calm
 from support.rings import PretendWorker, Rings, wait_until
 
@@ -62,6 +64,18 @@ def test_the_others_finish_the_run_in_the_same_generation(rings: Rings, dead: st
     told = [(e.generation, e.without) for w in left for e in w.outlet.events if isinstance(e, RingRepaired)]
     assert told == [(1, tuple(dead))]
     assert left[0].outlet.records[-1].dead == len(dead)
+
+
+def test_a_replacement_is_not_the_lead_because_the_dead_one_was(rings: Rings) -> None:
+    rings.world("abcd")
+    rings.finish("abcd")
+    replacement, survivor = (rings.workers[name].shared for name in "ab")
+    replacement.incarnation += 1
+    survivor.without = ("a",)
+    for shared in (replacement, survivor):
+        hearing = Hearing(shared, SimpleNamespace(on_world=lambda *_: None), None, None)
+        hearing.hear(SimpleNamespace(event=rings.newest, trace=""))
+        assert hearing.members == ("b", "c", "d")
 
 
 def test_the_world_that_comes_at_last_takes_over(rings: Rings) -> None:
