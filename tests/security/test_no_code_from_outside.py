@@ -14,9 +14,10 @@ import torch
 from reknit.core import msgpack_codec
 from reknit.core.atomic_file import own_directory
 from reknit.core.errors import StateError, UsageError, WireError
-from reknit.formats import non_tensor_codec
+from reknit.formats import export, non_tensor_codec
 from reknit.formats.read_weights import read_weights
 from reknit.formats.weight_files import weight_files
+from reknit.services.monitor.providers.provision import Provision
 from reknit.worker.ring import buffer_schema
 from reknit.worker.torchrun_script.collectives import object_bytes
 
@@ -39,6 +40,32 @@ def test_weights_to_begin_with(tmp_path: Path) -> None:
         with pytest.raises(UsageError, match="no weights can be read"):
             read_weights(weight_files(str(tmp_path / name)))
     assert not evil.sign.exists()
+
+
+def test_an_object_under_the_name_of_a_tensor(tmp_path: Path) -> None:
+    from torch.distributed import checkpoint
+
+    evil = Runs(tmp_path)
+    checkpoint.save({"w": torch.ones(1), "1": evil}, checkpoint_id=tmp_path, no_dist=True)
+    about = pickle.loads((tmp_path / ".metadata").read_bytes())
+    about.state_dict_metadata[1], about.planner_data[1] = about.state_dict_metadata.pop("w"), ("w",)
+    (tmp_path / ".metadata").write_bytes(pickle.dumps(about))
+    with pytest.raises(UsageError, match="no weights can be read"):
+        read_weights(weight_files(str(tmp_path)))
+    assert not evil.sign.exists()
+
+
+def test_an_export_writes_no_file_that_the_checkpoint_chooses(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="has not made it so"):
+        export._write_folder(tmp_path / "model", {"w": torch.ones(1)}, {"../escaped.pth": "import os"})
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("listed", "starts"), [("", False), ("other", False), ("other,mine", True)])
+def test_a_provider_runs_the_scripts_of_listed_jobs_only(listed: str, starts: bool) -> None:
+    provision = Provision({"REKNIT_PROVIDER": "local", "REKNIT_PROVIDER_JOBS": listed})
+    assert provision.serves("mine", secured=True) == starts
+    assert provision.serves("mine", secured=False)
 
 
 def test_a_true_distributed_checkpoint_is_still_read(tmp_path: Path) -> None:

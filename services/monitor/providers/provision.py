@@ -19,6 +19,7 @@ from .provider import Provider, Wanted
 from .slurm import Slurm
 
 ENV = "REKNIT_PROVIDER"
+JOBS = "REKNIT_PROVIDER_JOBS"
 _log = log.get("provider")
 
 
@@ -27,15 +28,22 @@ class Provision:
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._provider = provider_of(env.get(ENV, ""))
+        self._trusted = env.get(JOBS, "").replace(",", " ").split()
         self._tasks = Tasks()
 
     def __bool__(self) -> bool:
         """True if there is a provider."""
         return self._provider is not None
 
+    def serves(self, job: str, *, secured: bool) -> bool:
+        """A new node runs whatever was submitted, with the monitor's rights: a key for one job does not give those."""
+        return not secured or job in self._trusted
+
     def begin(self, bus: Bus, wanted: Wanted) -> None:
         """Ask for nodes; returns at once."""
-        if self._provider is not None:
+        if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
+            _log.warning(f"no nodes are provided: the cluster is secured, and {JOBS} lacks the job", job=wanted.job)
+        elif self._provider is not None:
             self._tasks.start(self._provide(bus, self._provider, wanted))
 
     @contextlib.asynccontextmanager

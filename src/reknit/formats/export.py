@@ -150,6 +150,11 @@ def _write_folder(folder: Path, state: Mapping[str, Any], config: Mapping[str, s
             hint="write model.safetensors; or in a script: model.load_state_dict(reknit.load(…)['model']), "
             "model.save_pretrained(…)",
         )
+    if others := config.keys() - {"config.json", "generation_config.json"}:
+        raise UsageError(
+            f"the checkpoint would have {others.pop()!r} written: reknit has not made it so",
+            hint="find out who could write to its folder; model.safetensors takes nothing of it but the weights",
+        )
     folder.mkdir()
     _write_safetensors(folder / "model.safetensors", state, once=True)
     for name, text in config.items():

@@ -80,13 +80,22 @@ class _MetadataUnpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
 
+def _refuse_object(*_: object) -> None:
+    raise pickle.UnpicklingError("an object stands in the place of a tensor")
+
+
 def _read_dcp(folder: Path) -> Mapping[Any, Any]:
+    from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner  # noqa: PLC0415
     from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415 - takes a second
     from torch.distributed.checkpoint.metadata import TensorStorageMetadata  # noqa: PLC0415
     from torch.distributed.checkpoint.state_dict_loader import load  # noqa: PLC0415
 
     with (folder / ".metadata").open("rb") as file:
         about = _MetadataUnpickler(file).load()
+    if any(type(name) is not str for name in about.state_dict_metadata):
+        raise pickle.UnpicklingError("its .metadata has names that are no text")
+    planner: Any = DefaultLoadPlanner()
+    planner.load_bytes = _refuse_object  # torch's own unpickles it
     reader: Any = FileSystemReader(folder)
     reader.read_metadata = lambda *_, **__: about  # torch's own runs whatever the file says
     paths = {name: (about.planner_data or {}).get(name, (name,)) for name in about.state_dict_metadata}
@@ -97,7 +106,7 @@ def _read_dcp(folder: Path) -> Mapping[Any, Any]:
         if isinstance(one, TensorStorageMetadata) and all(isinstance(key, str) for key in paths[name])
     }
     with warnings.catch_warnings(action="ignore"):  # it warns of what `no_dist` says
-        load(flat, storage_reader=reader, no_dist=True)
+        load(flat, storage_reader=reader, planner=planner, no_dist=True)
     whole: dict[str, Any] = {}
     for name, tensor in flat.items():
         *outer, last = paths[name]

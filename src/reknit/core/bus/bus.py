@@ -48,7 +48,7 @@ class Bus:
         self.source = source  # who we are, in every event of ours
         self.unreadable: Counter[str] = Counter()  # messages that did not decode, by subject; each is skipped
         self._connection = connection
-        self._endpoint = endpoint
+        self.endpoint = endpoint
         self._journal = Journal(connection, replicas=endpoint.replicas)
         self._outbox = Outbox(self._journal)
         self._follows: set[Follow] = set()
@@ -306,14 +306,14 @@ class Bus:
 
         Returns False if the endpoint has no system account, or it does not let us in: then this evidence is missing.
         """
-        return await self._news.disconnects(self._endpoint, self.source, callback)
+        return await self._news.disconnects(self.endpoint, self.source, callback)
 
     async def brokers(self, within: float) -> list[dict[str, Any]]:
         """Ask the brokers how they are: name, mem, connections, slow_consumers, jetstream and more, as NATS has them.
 
         None answers if the endpoint has no system account; a ControlPlaneUnreachable if it cannot be reached.
         """
-        return await self._news.statistics(self._endpoint, self.source, within)
+        return await self._news.statistics(self.endpoint, self.source, within)
 
     def _filters(self, job: str, areas: Sequence[str] | None) -> list[str]:
         if areas is not None and not areas:
