@@ -25,12 +25,15 @@ from .session_without_ring import LeaseSession
 
 _LARGEST = 4 * 1024 * 1024  # bytes of one result: it goes through the job's log
 _READING = 600.0  # seconds that reading all results may take
+_ROWS = 1024  # of an array that the workers compare, from all over it: it may be a file that is larger than the memory
 _COMPARED = (str, int, float, bytes, PurePath)
 """Items of which the workers compare each one."""
 
 
 class Shard(list[Any]):
     """Some items of the source, as a list, to be worked on by one worker."""
+
+    over = False  # the next one was asked for
 
     def __init__(self, items: Sequence[Any], number: int, epoch: int, indices: range) -> None:
         super().__init__(items)
@@ -39,6 +42,14 @@ class Shard(list[Any]):
         self.indices = indices  # where its items are in the source
         self.result: Any = None  # what the script makes of it: kept once, whoever computes it twice
         self.failure = ""  # see `fail`
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if self.over and name in {"result", "failure"}:
+            raise UsageError(
+                f"shard {self.number} counts as done since the next one was asked for, and its {name} comes too late",
+                hint="finish each shard in the loop: no list(lease), and a pool only for the items of one shard",
+            )
+        super().__setattr__(name, value)
 
     def fail(self, reason: object) -> None:
         """It cannot be done, now: another worker tries it later, and after so many tries it is set aside."""
@@ -145,6 +156,7 @@ class Lease:
             while (number := shards.take()) is not None:
                 shard = self._shard(number)
                 yield shard
+                shard.over = True
                 shards.finish(None if shard.failure else _result(shard), shard.failure)
             _over.add(me)
         finally:
@@ -158,6 +170,7 @@ class Lease:
         while waiting:
             shard = self._shard(waiting.popleft())
             yield shard
+            shard.over = True
             if shard.failure:
                 reasons = failures.setdefault(shard.number, [])
                 reasons.append(shard.failure)
@@ -246,6 +259,9 @@ def _check_source(name: str, source: Any) -> None:
 
 def _digest(source: Any, order: Sequence[int]) -> str:
     """Digest of the items, if they are plain enough to compare, and of an order of the shards; "" of neither."""
+    if _is_array(source) or (isinstance(source, list | tuple) and _is_array(source[0])):
+        content = importlib.import_module("reknit.worker.data.content_digest")  # by name: see `_codec`
+        source = [content.digest(source[i]) for i in range(0, len(source), -(-len(source) // _ROWS))]
     plain = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
     if not plain and isinstance(order, range):
         return ""
@@ -255,6 +271,10 @@ def _digest(source: Any, order: Sequence[int]) -> str:
     if not isinstance(order, range):
         digest.update(repr(order).encode())
     return digest.hexdigest()
+
+
+def _is_array(value: Any) -> bool:
+    return type(value).__module__ in {"numpy", "torch"}
 
 
 def _is_plain(item: Any) -> bool:

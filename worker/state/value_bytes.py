@@ -17,7 +17,7 @@ def to_bytes(value: Any, what: str) -> bytes:
 
     def take(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
-        flat = tensor.detach().cpu().contiguous().reshape(-1)
+        flat = tensor.detach().cpu().reshape(-1).clone(memory_format=torch.contiguous_format)
         tensors.append([dtype_name(tensor.dtype), list(tensor.shape), flat.view(torch.uint8).numpy().tobytes()])
         return len(tensors) - 1
 

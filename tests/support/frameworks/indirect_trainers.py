@@ -42,7 +42,10 @@ def train():
 
         def train(self):
             self.calls += 1
-            return super().train()
+            try:
+                return super().train(resume_from_checkpoint=True)
+            except ValueError:
+                return super().train()
 
         def compute_loss(self, model, inputs, **_):
             return model(inputs["input"]).sum()
@@ -53,8 +56,17 @@ def train():
     return f"{trainer.calls} call, {trainer.state.global_step} steps in a ring of {trainer.ring.size}"
 
 
+def own_loop():
+    class Own(by_name("transformers.Trainer")):
+        def _inner_training_loop(self, **_):
+            self.create_optimizer().step()
+
+    Own(torch.nn.Linear(2, 1), by_name("transformers.TrainingArguments")("out", use_cpu=True)).train()
+
+
 torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()
 tell("older name", lambda: fit("pytorch_lightning"))
 tell("fabric", lambda: by_name("lightning.Fabric")(accelerator="cpu").backward(torch.ones(())))
 tell("lightning", lambda: fit("lightning.pytorch"))
 tell("transformers", train)
+tell("own loop", own_loop)

@@ -35,6 +35,7 @@ def test_a_trainer_is_served_or_refused_however_it_was_come_by(tmp_path: Path) -
     assert "an optimizer steps outside of the ring" in done.stderr
     assert "older name: with pytorch_lightning.Trainer.fit each worker would train a model of its own" in done.stdout
     assert "fabric: with lightning.fabric.Fabric.backward each worker" in done.stdout
+    assert "own loop: Own steps its optimizer in a loop of its own" in done.stdout
     assert "lightning: 4 steps in a ring of 1" in done.stdout
     assert "transformers: 1 call, 2 steps in a ring of 1" in done.stdout
 

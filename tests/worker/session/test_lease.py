@@ -213,3 +213,25 @@ def test_services_that_are_killed_go_on_where_they_were_and_two_do_no_harm(
 
     with ServiceProcess("shards", endpoint):
         assert sorted(work_on(reknit.lease("l", range(300)), kill)) == list(range(300))
+
+
+@pytest.mark.parametrize("kind", [lambda ids: ids, torch.Tensor.numpy, list, lambda ids: ids.numpy().astype(str)])
+def test_arrays_in_another_order_are_another_source(kind: Callable[[Any], Any]) -> None:
+    ids = torch.arange(20)
+    first, same, other = (lease_api._digest(kind(one), range(20)) for one in (ids, ids.clone(), ids.flip(0)))
+    assert first == same != other
+
+
+def test_a_result_that_comes_after_the_next_shard_is_refused() -> None:
+    first, _ = list(reknit.lease("ahead", [1, 2]))
+    with pytest.raises(UsageError, match="its result comes too late"):
+        first.result = 1
+    with pytest.raises(UsageError, match="its failure comes too late"):
+        first.fail("no")
+
+
+def test_a_column_of_one_row_is_a_result() -> None:
+    work = reknit.lease("column", [1])
+    for shard in work:
+        shard.result = torch.tensor([[1.0, 2.0]])[:, 1]
+    assert work.results()[0].tolist() == [2.0]

@@ -22,6 +22,7 @@ import torch
 import transformers
 from accelerate.state import PartialState
 from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from reknit.core.errors import UsageError
@@ -66,14 +67,24 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         if context is not None and context.slots:
             self.args.gradient_accumulation_steps = context.slots
         unsupported_options.check(self)
+        if resume_from_checkpoint is True:  # a worker that is started while the lead writes finds half of one
+            resume_from_checkpoint = newest_checkpoint(self.args.output_dir)
+            if resume_from_checkpoint is None:  # the library's error, before we join: scripts catch it and begin anew
+                raise ValueError(f"No valid checkpoint found in output directory ({self.args.output_dir})")
         self.callback_handler = RingCallbackHandler.of(self.callback_handler)
         with join() as ring:
             self.ring = ring
             if context is not None:
                 self._be_lead(lead=False)  # nobody is before the first step
-            if resume_from_checkpoint is True:  # a worker that is started while the lead writes finds half of one
-                resume_from_checkpoint = newest_checkpoint(self.args.output_dir) or True
-            return super().train(resume_from_checkpoint, *args, **options)
+            with register_optimizer_step_pre_hook(self._refuse_own_loop):
+                return super().train(resume_from_checkpoint, *args, **options)
+
+    def _refuse_own_loop(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if self._steps is None and optimizer is getattr(self.optimizer, "optimizer", self.optimizer):
+            raise UsageError(
+                f"{type(self).__name__} steps its optimizer in a loop of its own: each worker would train for itself",
+                hint="leave the loop to the library and change training_step, or start it with `reknit run --restart`",
+            )
 
     # ------------------------------------------------------------------------------------------------- the loop
 

@@ -243,7 +243,8 @@ def _digest(given: Given) -> int:
 
 
 def _bytes(tensor: torch.Tensor) -> Any:
-    return tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    # a single number counts as contiguous with any stride
+    return tensor.cpu().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
 
 
 def numbers_of(tensor: torch.Tensor) -> Numbers:
