@@ -42,10 +42,10 @@ def serve(script: str, module: bool = False) -> None:
         script: its path, or its name if it is a `module`.
         module: see `script`.
     """
-    for theirs, *ours in _SERVED:
-        wrapt.register_post_import_hook(functools.partial(_take_over, *ours), theirs)
-    for theirs, *why in _REFUSED:
-        wrapt.register_post_import_hook(functools.partial(_refuse, *why), theirs)
+    for theirs, method, home, name in _SERVED:
+        wrapt.register_post_import_hook(functools.partial(_take_over, method, home, name), theirs)
+    for theirs, path, hint in _REFUSED:
+        wrapt.register_post_import_hook(functools.partial(_refuse, path, hint), theirs)
     if not any(name.partition(".")[0] == "reknit" for _, names in sources(script, module) for name in names):
         wrapt.register_post_import_hook(
             lambda found: found.register_optimizer_step_post_hook(_say_if_alone), "torch.optim.optimizer"
