@@ -54,7 +54,7 @@ def recover_s(secured: bool) -> list[float]:
 
 def main() -> int:
     parts = {"throughput": samples_per_s, "recovery": recover_s}
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Exit status 1 if a bar is missed.")
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")

@@ -22,6 +22,8 @@ spec:
                 rules:
                   - { action: Ignore, onPodConditions: [{ type: DisruptionTarget, status: "True" }] }
               template:
+                metadata:
+                  labels: { app: reknit-trainjob }
                 spec:
                   restartPolicy: Never
                   terminationGracePeriodSeconds: 75

@@ -40,6 +40,8 @@ def _checkpoints_are_found_by_the_broker(place: Place) -> None:
     assert [row["step"] for row in json.loads("\n".join(found.out))] == [7]
     assert "no checkpoint of job two" in place.call("checkpoints", "ls", *given, env=elsewhere).shown
     assert "there is no job 'three'" in place.call("trace", "--job", "three", *given, env=elsewhere, code=2).shown
+    (place.home / "jobs/two").rename(place.folder / "two")  # as if it had run on another machine
+    assert "no checkpoint of job two" in place.call("checkpoints", "ls", "--job", "two").shown
 
 
 def test_up_is_used_by_runs_and_down_ends_exactly_it(place: Place) -> None:

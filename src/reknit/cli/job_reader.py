@@ -132,9 +132,9 @@ def folder_of(settings: Settings) -> JobFolder:
 
 
 def asks_broker(settings: Settings) -> bool:
-    """True if a broker that is given has to say which job is meant, and where its checkpoints are."""
+    """True if a broker has to say which job is meant, and where its checkpoints are."""
     if not settings.control.nats:
-        return False
+        return _of_others(Home.at(settings.control.home), settings.job.job)
     known = bool(settings.job.job) and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
     return not known or settings.sources["nats"].startswith("flag")
 
@@ -150,7 +150,10 @@ def folder_here(home: Home, name: str) -> JobFolder:
     if name:
         folder = home.job(name)
         if not folder.path.is_dir():
-            raise unknown(name, [job.name for job in known])
+            error = unknown(name, [job.name for job in known])
+            if home.up.store.is_dir():
+                error.hint += "; jobs of other machines are known while `reknit up` runs"
+            raise error
         return folder
     if not known:
         raise UsageError("no job was run here yet", hint="start one with: reknit run script.py")
@@ -160,9 +163,11 @@ def folder_here(home: Home, name: str) -> JobFolder:
 
 def _folder(home: Home, name: str) -> JobFolder | None:
     """The job's folder here; None: it can only be a job of others on the broker of `reknit up`."""
-    if home.up.controlled and (not home.job(name).path.is_dir() if name else not home.jobs()):
-        return None
-    return folder_here(home, name)
+    return None if _of_others(home, name) else folder_here(home, name)
+
+
+def _of_others(home: Home, name: str) -> bool:
+    return home.up.controlled and (not home.job(name).path.is_dir() if name else not home.jobs())
 
 
 async def _on_broker(bus: Bus, name: str, among: str) -> str:

@@ -51,7 +51,10 @@ async def acting(settings: Settings, *, must_live: bool = True) -> AsyncIterator
         if found.spec is None:
             raise UsageError(f"job {look.job!r} was never submitted")
         if found.finished is not None:
-            raise UsageError(f"job {look.job!r} is over: {found.finished.outcome}")
+            raise UsageError(
+                f"job {look.job!r} is over: {found.finished.outcome}",
+                hint=f"`reknit run --job {look.job} …` runs it again",
+            )
         if must_live and not live:
             raise UsageError(
                 f"nobody runs job {look.job!r} now: it was interrupted",
