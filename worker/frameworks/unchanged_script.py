@@ -17,7 +17,6 @@ import wrapt
 from reknit.core.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.session import current_session
-from reknit.worker.session.session_without_ring import LeaseSession
 from reknit.worker.torchrun_script.recognise import sources
 
 _SERVED = (
@@ -55,7 +54,11 @@ def serve(script: str, module: bool = False) -> None:
 def _in_session() -> bool:
     """The ring is joined, or the script trains by itself for each leased shard, as it means to."""
     session = current_session.current()
-    return session is not None and (session.at_work > 0 or not isinstance(session, LeaseSession))
+    if session is None:
+        return False
+    from reknit.worker.session.session_without_ring import LeaseSession  # noqa: PLC0415 - loads the bus
+
+    return session.at_work > 0 or not isinstance(session, LeaseSession)
 
 
 def _take_over(method: str, home: str, name: str, module: ModuleType) -> None:
