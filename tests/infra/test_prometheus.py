@@ -46,15 +46,6 @@ def installed(name: str) -> str:
     return found
 
 
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
-
-
 def test_promtool_takes_rules_and_configuration() -> None:
     folder = INFRA / "prometheus"
     for args in (["check", "config", "prometheus.yml"], ["test", "rules", "alerts.test.yml"]):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -40,15 +38,6 @@ with reknit.join() as ring:
         if ring.lead and step.ends_epoch:
             print(f"epoch {step.epoch}: loss {step.loss:.5f}", flush=True)
 """
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 class Page:

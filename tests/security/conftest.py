@@ -7,7 +7,6 @@ import pytest
 
 from reknit.core.broker.nats_server import Broker
 from support.keys import Keys
-from support.launchers import Place
 
 
 @pytest.fixture
@@ -23,13 +22,3 @@ def broker(keys: Keys, tmp_path: Path) -> Iterator[Broker]:
         yield broker
     finally:
         broker.kill()
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    """Its home is that of `keys`."""
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from support.agents import until
@@ -13,15 +10,6 @@ from support.launchers import Place
 from support.trainings import SCRIPT, Step
 
 SLOW = SCRIPT.replace("time.sleep(pace)", "time.sleep(pace * (1 if ring.id < 'n-2' else 40))")
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 @pytest.mark.slow

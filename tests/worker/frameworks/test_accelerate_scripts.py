@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,16 +16,6 @@ from support.launchers import Place
 
 SCRIPT = Path(steered_jobs.__file__).parent / "frameworks" / "accelerate_script.py"
 pytestmark = pytest.mark.timeout(280)
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    """A home of its own; whatever a test leaves running is ended."""
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 def test_batches_go_to_the_processes_in_turn() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,15 +14,6 @@ from support import steered_jobs
 from support.launchers import Place
 
 SCRIPTS = Path(steered_jobs.__file__).parent / "frameworks"
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 @pytest.mark.timeout(280)

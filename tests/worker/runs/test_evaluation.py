@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -59,15 +58,6 @@ with reknit.join() as ring:
     found = ring.evaluate(data, lambda batch: held(batch, "last"), micro_batch=4, name="end")
     print("FOUND end", found["mse"].hex(), flush=True)
 """
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 def found(text: str) -> dict[str, set[str]]:

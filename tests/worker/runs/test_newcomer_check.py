@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -43,15 +41,6 @@ with reknit.join() as ring:
         optimizer.step()
 print("trained", flush=True)
 """
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 @pytest.mark.parametrize("fault", ["none", "unseeded", "machine"])

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from support.agents import until
@@ -31,15 +28,6 @@ with reknit.join() as ring:
         if not pathlib.Path(sys.argv[1]).exists():
             time.sleep(0.03)
 """
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 @pytest.mark.parametrize("numerics", ["strict", "relaxed"])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -61,15 +60,6 @@ for tensor in model.state_dict().values():
     state.update(tensor.numpy().tobytes())
 print(f"end {ring.id} {state.hexdigest()} early={early}", flush=True)
 """
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 def ends(said: str) -> dict[str, tuple[str, int]]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -112,15 +111,6 @@ with reknit.join() as ring:
             time.sleep(0.2)                           # until the other one is back
         print("STEP", step.index, before, drawn(), flush=True)
 """
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    try:
-        yield place
-    finally:
-        place.clean()
 
 
 @pytest.mark.slow
