@@ -9,6 +9,7 @@ import sys
 
 import heartbeats
 import membership_events
+import membership_scene
 import pytest
 from figures import quantiles
 
@@ -37,7 +38,7 @@ def test_quantiles():
 
 def test_a_process_notes_the_worlds_that_come_and_goes_on_with_them(tmp_path):
     notes = tmp_path / "notes"
-    env = os.environ | {"PYTHONPATH": str(membership_events.NOTING), "BENCH_NOTES": str(notes)}
+    env = os.environ | {"PYTHONPATH": str(membership_scene.NOTING), "BENCH_NOTES": str(notes)}
     done = subprocess.run(
         [sys.executable, "-c", HEARS], env=env, capture_output=True, text=True, timeout=60, check=True
     )

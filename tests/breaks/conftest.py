@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.hosts import Hosts, NoHosts
-from support.stages import Stage
-from support.trainings import Training
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.stages import Stage
+from support.runs.trainings import Training
 
 
 @pytest.fixture(scope="module")

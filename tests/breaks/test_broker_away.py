@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from support.agents import until
-from support.breaks import record
-from support.stages import Stage
-from support.trainings import MEND, PLANE, Training
+from support.ring.breaks import record
+from support.runs.stages import Stage
+from support.runs.trainings import MEND, PLANE, Training
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -13,9 +13,9 @@ import time
 import pytest
 
 from reknit.core.events import RingBroken
-from support.breaks import calm
 from support.launchers import Place
-from support.rings import PretendWorker, Rings
+from support.ring.breaks import calm
+from support.ring.rings import PretendWorker, Rings
 
 TOTAL = 4
 SHORT = """

@@ -20,12 +20,13 @@ import pytest
 
 from reknit.core.broker.nats_server import binary
 from support.agents import until
-from support.breaks import record
 from support.clusters import CONFIG
-from support.hosts import Host, Hosts, NoHosts
 from support.launchers import Command, Place
-from support.trainings import SCRIPT, Notes, Training, all_calm, together
-from support.wall_clock import WallClock
+from support.ring.breaks import record
+from support.runs.hosts import Host, Hosts, NoHosts
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.runs.trainings import Training
+from support.runs.wall_clock import WallClock
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

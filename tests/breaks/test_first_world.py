@@ -11,10 +11,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.breaks import record
-from support.hosts import Hosts, NoHosts
 from support.launchers import Place
-from support.trainings import START, Training
+from support.ring.breaks import record
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.step_notes import START
+from support.runs.trainings import Training
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

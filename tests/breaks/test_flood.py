@@ -19,7 +19,7 @@ import pytest
 from reknit.core.settings.child_process_env import Endpoint
 from support.agents import until
 from support.launchers import Place
-from support.trainings import SCRIPT, Notes, calm
+from support.runs.step_notes import SCRIPT, Notes, calm
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.breaks import record
-from support.hosts import Hosts, NoHosts
 from support.launchers import Place
-from support.trainings import Training
+from support.ring.breaks import record
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.trainings import Training
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 ROUNDS, MOST = 3, 10

@@ -1,6 +1,6 @@
 """Real workers on hosts of their own, and a network that fails: silence, resets, lost paths, slow ones, splits.
 
-Each host is a network namespace (support.hosts; no root is needed, only `ip`, `ss`, `tc` and user namespaces). One job
+Each host is a network namespace (support.runs.hosts; no root, only `ip`, `ss`, `tc` and user namespaces). One job
 runs through all tests; after the last one every step that any worker ever completed is compared with the calm run's.
 By default three breaks are tried; all of them by
 
@@ -20,9 +20,9 @@ from collections.abc import Iterator
 import pytest
 
 from support.agents import until
-from support.breaks import record
-from support.stages import Stage
-from support.trainings import MEND, Training
+from support.ring.breaks import record
+from support.runs.stages import Stage
+from support.runs.trainings import MEND, Training
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -1,7 +1,7 @@
 """A break at every moment: at each message of a run, from the first hello to the last lap, after so many bytes of it.
 
-Rings inside one process on real sockets; each wire between two workers can be broken at any byte (support.wires). By
-default every so many messages are tried; all of them, with every victim and place, by
+Rings inside one process on real sockets; each wire between two workers can be broken at any byte (support.ring.wires).
+By default every so many messages are tried; all of them, with every victim and place, by
 
     pytest -m slow tests/breaks/test_moments.py
 """
@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 
 import pytest
 
-from support.breaks import Scene, record
-from support.wires import Break, Message
+from support.ring.breaks import Scene, record
+from support.ring.wires import Break, Message
 
 Happens = Callable[[Message], Break | None]
 Plot = Callable[[Scene], Happens]

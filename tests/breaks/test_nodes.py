@@ -13,9 +13,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from support.breaks import record
-from support.stages import Stage
-from support.trainings import MEND, PLANE, START, Training
+from support.ring.breaks import record
+from support.runs.stages import Stage
+from support.runs.step_notes import START
+from support.runs.trainings import MEND, PLANE, Training
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

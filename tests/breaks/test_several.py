@@ -9,7 +9,7 @@ import functools
 
 import pytest
 
-from support.breaks import Scene, record
+from support.ring.breaks import Scene, record
 
 NAMES = "abcde"
 GROUPS = {

@@ -18,8 +18,8 @@ from reknit.core.events import RingBroken, WorldChanged
 from reknit.worker.links import connect_neighbours, frames, peer_authentication
 from reknit.worker.links.frames import Header, Kind
 from reknit.worker.links.peer_authentication import Hello
-from support.breaks import Scene, record
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.breaks import Scene, record
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 # ---------------------------------------------------------------------------------------------- on the listener's port
 

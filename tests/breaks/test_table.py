@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.break_table import ROWS, docs
+from support.ring.break_table import ROWS, docs
 
 TESTS = Path(__file__).resolve().parents[1]
 

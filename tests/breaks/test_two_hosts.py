@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from support.agents import until
-from support.breaks import record
-from support.hosts import Hosts, NoHosts
 from support.launchers import Place
-from support.trainings import JOB, MEND, PLANE, START, Training, calm
+from support.ring.breaks import record
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.step_notes import START, calm
+from support.runs.trainings import JOB, MEND, PLANE, Training
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

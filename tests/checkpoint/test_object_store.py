@@ -31,7 +31,7 @@ from reknit.worker.checkpoint.chunk_writer import Writer
 from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
-from support.object_server import BUCKET, ObjectServer
+from support.servers.object_server import BUCKET, ObjectServer
 
 ADDRESS = f"s3://{BUCKET}/some/runs"
 

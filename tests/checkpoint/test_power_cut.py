@@ -19,7 +19,7 @@ from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, manifest_of, snapshot
-from support.power_cut import Killed, Recorder, Tree, cuts, lay
+from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 
 CHUNK = 16384
 """Two chunks and an index."""

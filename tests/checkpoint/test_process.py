@@ -27,8 +27,8 @@ from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.buses import joined, until
 from support.checkpoints import CHUNK, JOB, Model, manifest_of, newest_verified, snapshot, write_files
-from support.history import member, registered, world
-from support.service_process import ServiceProcess, ready
+from support.services.history import member, registered, world
+from support.services.service_process import ServiceProcess, ready
 
 TERMS = Terms(slots=4, micro_batch=5, samples=10000, epochs=2, seed=9)
 RUN = "r1"

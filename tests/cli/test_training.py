@@ -20,7 +20,7 @@ from reknit.core.settings import child_process_env
 from support.agents import until
 from support.ipv6 import ipv6_here
 from support.launchers import Command, Place
-from support.tiny import TINY
+from support.runs.tiny import TINY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

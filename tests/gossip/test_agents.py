@@ -19,9 +19,9 @@ import pytest
 from reknit.gossip.detection.reach_verdict import observers
 from reknit.gossip.preset import TRAIN
 from support.agents import until
-from support.hosts import Hosts, NoHosts
 from support.launchers import Place
-from support.trainings import JOB, PLANE, Training
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.trainings import JOB, PLANE, Training
 
 SIZE = int(os.environ.get("REKNIT_TOWN", "20"))
 BOOT = 400.0
@@ -87,7 +87,7 @@ class Reports:
     def __init__(self, run: Training) -> None:
         file = run.place.home / PLANE / "up" / "endpoint.json"
         self._process = subprocess.Popen(
-            [*run.hosts.hosts[PLANE].wrap, sys.executable, "-m", "support.pulse_reader", str(file), JOB],
+            [*run.hosts.hosts[PLANE].wrap, sys.executable, "-m", "support.membership.pulse_reader", str(file), JOB],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

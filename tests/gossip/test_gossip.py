@@ -10,7 +10,7 @@ from reknit.gossip.identity import Self
 from reknit.gossip.members.rumour import Rumour, State, said
 from reknit.gossip.packets.message import Packet, Ping
 from reknit.gossip.preset import FAST, TRAIN
-from support.gossip_net import Net, address
+from support.membership.gossip_net import Net, address
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -16,7 +16,7 @@ import pytest
 
 from reknit.gossip.detection.reach_verdict import Count, count, observers
 from reknit.gossip.preset import FAST
-from support.hosts import Host, Hosts, NoHosts
+from support.runs.hosts import Host, Hosts, NoHosts
 
 SIZE = 20
 SILENCE = math.ceil(FAST.silence / FAST.interval) + 1
@@ -37,7 +37,16 @@ class Village:
     def move_in(self, name: str, *seeds: str) -> Host:
         """Start one more."""
         host = self.hosts.add(name)
-        command = [*host.wrap, sys.executable, "-m", "support.gossip_node", name, host.address, FAST.name, *seeds]
+        command = [
+            *host.wrap,
+            sys.executable,
+            "-m",
+            "support.membership.gossip_node",
+            name,
+            host.address,
+            FAST.name,
+            *seeds,
+        ]
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={"PYTHONPATH": ":".join(sys.path)}
         )

@@ -15,8 +15,8 @@ from reknit.core.bus.bus import Bus
 from reknit.core.events import JobScaled, JobSubmitted, WorkerExited, WorldChanged
 from support.buses import joined, numbered, numbers, until
 from support.clusters import Cluster
-from support.service_process import ServiceProcess, ready
-from support.stand_ins import Agent
+from support.membership.stand_ins import Agent
+from support.services.service_process import ServiceProcess, ready
 
 pytestmark = pytest.mark.slow  # an election takes 4 to 9 s
 

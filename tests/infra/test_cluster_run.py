@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from support.agents import until
-from support.breaks import record
 from support.clusters import Cluster
 from support.launchers import Place
-from support.trainings import PACE, SCRIPT, STEPS_AN_EPOCH, Notes, all_calm, calm, together
+from support.ring.breaks import record
+from support.runs.step_notes import SCRIPT, STEPS_AN_EPOCH, Notes, all_calm, calm, together
+from support.runs.trainings import PACE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -15,9 +15,9 @@ from reknit.core.events import JobSubmitted
 from reknit.services.monitor.providers import kubernetes as provider
 from reknit.services.monitor.providers.provider import Wanted
 from support.agents import until
-from support.kubernetes import SPACE, Kubernetes, cluster, is_ready
 from support.launchers import Place
-from support.trainings import SCRIPT, Notes, all_calm, together
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.servers.kubernetes import SPACE, Kubernetes, cluster, is_ready
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -17,9 +17,9 @@ import psutil
 import pytest
 
 from support.agents import until
-from support.hosts import Hosts, NoHosts
 from support.launchers import Command, Place
-from support.trainings import SCRIPT, Notes, all_calm, together
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from support.agents import until
-from support.breaks import record
-from support.slurm import ADDRESS, Slurm, cluster
-from support.trainings import SCRIPT, Notes, all_calm, together
+from support.ring.breaks import record
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.servers.slurm import ADDRESS, Slurm, cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -11,8 +11,8 @@ import pytest
 from reknit.core.service.reducer_types import Told
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
-from support.case_table import ROWS, Row, docs
-from support.town import JOB, House, Town
+from support.membership.case_table import ROWS, Row, docs
+from support.membership.town import JOB, House, Town
 
 TESTS = Path(__file__).resolve().parents[1]
 

@@ -32,8 +32,8 @@ from reknit.core.events import (
 )
 from reknit.core.settings.child_process_env import Endpoint
 from support.buses import Broker, joined, until
-from support.service_process import ServiceProcess, ready
-from support.stand_ins import TERMS, Agent
+from support.membership.stand_ins import TERMS, Agent
+from support.services.service_process import ServiceProcess, ready
 
 
 class Log:

@@ -15,7 +15,7 @@ import pytest
 
 from reknit.core.events import Event, JobFinished, TargetsSet, WorkerRefused, WorkerStuck, WorldChanged
 from reknit.services.membership.state.view import View
-from support.town import House, Town
+from support.membership.town import House, Town
 
 FOLDER = Path(__file__).parent / "scenarios"
 

@@ -15,8 +15,8 @@ from reknit.core.bus.bus import Bus
 from reknit.core.events import AgentJoined, JobSubmitted, NodeHeld, WorldChanged
 from reknit.core.settings.child_process_env import Endpoint
 from support.buses import joined, until
-from support.service_process import ServiceProcess, ready
-from support.stand_ins import Agent
+from support.membership.stand_ins import Agent
+from support.services.service_process import ServiceProcess, ready
 
 NAMES = ("membership", "membership-standby")
 

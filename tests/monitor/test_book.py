@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from reknit.core.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
 from reknit.services.monitor.alerts.lifecycle import alert_id, damping
-from support.history import random_history
-from support.watched import Watched, fresh
+from support.services.history import random_history
+from support.services.watched import Watched, fresh
 
 
 def stuck(state: str, worker: str = "w2-0") -> WorkerStuck:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from reknit.core.events import DrainAsked, Evidence, NodeHeld
-from support.watched import Watched
+from support.services.watched import Watched
 
 MIB = 1 << 20
 

@@ -28,7 +28,7 @@ from reknit.core.status.status import Status
 from reknit.services.monitor.history.downsampled_series import KEPT, Series, add, along_steps, between, speed
 from reknit.services.monitor.history.job_history import History
 from reknit.services.monitor.history.world_changes import MOST_CHANGES
-from support.history import member, registered, world
+from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=200, seed=1)
 

@@ -26,7 +26,7 @@ from reknit.services.monitor.metrics.other_processes import OtherProcesses
 from reknit.services.monitor.metrics.per_process_metrics import Process, services_in
 from reknit.services.monitor.metrics.scrape import Figures
 from reknit.services.monitor.notifications.recipients import recipients
-from support.watched import Watched
+from support.services.watched import Watched
 
 DOCS = Path(__file__).parents[2] / "docs"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from reknit.core.events import AgentJoined
 from reknit.gossip.detection.reach_verdict import observers
 from reknit.gossip.preset import TRAIN
-from support.watched import Watched
+from support.services.watched import Watched
 
 NODES = ("w1", "w2", "w3", "w4", "w5", "w6")
 WATCHED = observers(NODES, TRAIN)

@@ -31,10 +31,10 @@ from reknit.services.monitor.notifications import formats, notifier, silencing
 from reknit.services.monitor.notifications.notice import Notice
 from reknit.services.monitor.notifications.recipients import recipients
 from support.buses import joined, until, wait_until
-from support.ear import Ear
-from support.monitored import RUNS, STUCK, begin
-from support.service_process import ServiceProcess, ready
-from support.watched import Watched
+from support.servers.ear import Ear
+from support.services.monitored import RUNS, STUCK, begin
+from support.services.service_process import ServiceProcess, ready
+from support.services.watched import Watched
 
 DOCS = Path(__file__).parents[2] / "docs"
 

@@ -9,8 +9,8 @@ import signal
 import pytest
 
 from support.agents import until
-from support.browser import By, Keys, chromium, errors, keep, look, needs_chromium, size, webdriver
 from support.launchers import Place
+from support.servers.browser import By, Keys, chromium, errors, keep, look, needs_chromium, size, webdriver
 
 SCRIPT = """
 import time

@@ -34,8 +34,8 @@ from reknit.services.monitor.page_server.job_snapshot import snapshot
 from reknit.services.monitor.page_server.merge_patch import patch
 from reknit.services.monitor.page_server.routes import Jobs
 from reknit.services.monitor.view import View, up_to_date, with_event, with_pulse
-from support.history import member, registered, world
-from support.watched import TERMS
+from support.services.history import member, registered, world
+from support.services.watched import TERMS
 
 TOKEN = {"Authorization": "Bearer secret"}
 VALUES = st.recursive(

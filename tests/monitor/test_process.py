@@ -20,8 +20,8 @@ from reknit.core.samples.micro_batch_assignment import split
 from reknit.core.settings.child_process_env import Endpoint
 from reknit.services.monitor import http_server
 from support.buses import Broker, joined, until
-from support.monitored import RUNS, STUCK, beating, begin
-from support.service_process import ServiceProcess, ready
+from support.services.monitored import RUNS, STUCK, beating, begin
+from support.services.service_process import ServiceProcess, ready
 
 
 async def answers(http: httpx.AsyncClient, code: int) -> None:

@@ -18,7 +18,7 @@ from reknit.services.monitor.providers.kubernetes import Kubernetes
 from reknit.services.monitor.providers.local import Local, command
 from reknit.services.monitor.providers.provider import Wanted
 from reknit.services.monitor.providers.provision import provider_of
-from support.api_server import TOKEN, ApiServer
+from support.servers.api_server import TOKEN, ApiServer
 
 SPEC = JobSubmitted(run="r1", script="/w/train.py", args=("--lr", "1"), min_nodes=1, max_nodes=4, nproc_per_node=2)
 

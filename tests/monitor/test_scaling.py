@@ -30,8 +30,8 @@ from reknit.core.service.reducer_types import Tick, Told
 from reknit.core.settings.scaling_goal import Goal, parse, text_of
 from reknit.services.monitor.scaling.choose import Bounds, choose
 from reknit.services.monitor.signs.step_time_by_workers import Speed, most_slots
-from support.history import member
-from support.watched import Watched
+from support.services.history import member
+from support.services.watched import Watched
 
 HOUR = 3600.0
 

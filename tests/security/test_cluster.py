@@ -12,9 +12,9 @@ import pytest
 from selenium.webdriver.common.by import By
 
 from support.agents import until
-from support.browser import chromium
 from support.launchers import Command, Place
-from support.tiny import TINY
+from support.runs.tiny import TINY
+from support.servers.browser import chromium
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 OBJECTS = """

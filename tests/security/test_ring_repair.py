@@ -10,7 +10,7 @@ import pytest
 
 from support.agents import until
 from support.launchers import Place
-from support.trainings import SCRIPT, Notes, together
+from support.runs.step_notes import SCRIPT, Notes, together
 
 LEADS = '        if ring.lead:\n            (folder / f"lead-{ring.id}").touch()\n'
 

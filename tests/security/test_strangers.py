@@ -29,7 +29,7 @@ from support.agents import until
 from support.buses import joined
 from support.keys import JOB, Keys, Tap
 from support.launchers import Place
-from support.tiny import TINY
+from support.runs.tiny import TINY
 
 PAGE = Path(__file__).parents[2] / "docs" / "security.md"
 STRANGERS = {

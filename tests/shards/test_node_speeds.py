@@ -12,8 +12,8 @@ from reknit.core.samples.micro_batch_assignment import soonest, split
 from reknit.services.shards import node_speeds
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
-from support.desk import Desk
-from support.history import member, registered, world
+from support.services.desk import Desk
+from support.services.history import member, registered, world
 
 
 def longest(counts: tuple[int, ...], seconds: dict[str, float]) -> float:

@@ -14,8 +14,8 @@ from reknit.core.samples.micro_batch_assignment import shares, soonest, split
 from reknit.services.shards.decide import decide
 from reknit.services.shards.pace import by_speed, gain_of, predicted
 from reknit.services.shards.view import View
-from support.desk import Desk
-from support.history import member, registered, world
+from support.services.desk import Desk
+from support.services.history import member, registered, world
 
 TERMS = Terms(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 

@@ -19,8 +19,8 @@ from reknit.core.events import (
 )
 from reknit.core.settings.child_process_env import Endpoint
 from support.buses import joined, until
-from support.history import member, registered, world
-from support.service_process import ServiceProcess, ready
+from support.services.history import member, registered, world
+from support.services.service_process import ServiceProcess, ready
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)  # 5 steps an epoch
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from support.agents import until
-from support.jobs import PATIENCE, Job
 from support.launchers import Place
-from support.trainings import SCRIPT, Step
+from support.runs.jobs import PATIENCE, Job
+from support.runs.step_notes import SCRIPT, Step
 
 SLOW = SCRIPT.replace("time.sleep(pace)", "time.sleep(pace * (1 if ring.id < 'n-2' else 40))")
 

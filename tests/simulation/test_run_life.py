@@ -12,7 +12,7 @@ from reknit.core.events import JobSubmitted
 from reknit.core.run import lifecycle
 from reknit.core.run.lifecycle import Begin, Comer, Join, Late
 from reknit.worker.thread_exchange.save_before_leave import LastSave
-from support.run_model import GRACE, Job
+from support.membership.run_model import GRACE, Job
 
 SEEDS = 80
 """In the default run; REKNIT_HISTORIES says another number, REKNIT_SEED with which it begins."""

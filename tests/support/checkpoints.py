@@ -25,7 +25,7 @@ from reknit.core.events import CheckpointFailed, CheckpointWritten
 from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.snapshot import Snapshot
 from reknit.worker.state.tracked import Tracked
-from support.flat_state import copy_out, describe
+from support.worker.flat_state import copy_out, describe
 
 JOB = "job"
 RUN = "run-a"

@@ -8,84 +8,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from reknit.core import msgpack_codec
-from reknit.core.events import (
-    AgentJoined,
-    AgentLeft,
-    Alert,
-    AlertSilenced,
-    ChaosAsked,
-    CheckpointCommitted,
-    CheckpointDeleted,
-    CheckpointFailed,
-    CheckpointHeld,
-    CheckpointRequested,
-    CheckpointRestored,
-    CheckpointWritten,
-    CollectivesGiven,
-    DrainAsked,
-    EpochFinished,
-    EvaluationDiffers,
-    EvaluationFinished,
-    EvaluationPart,
-    Event,
-    Evidence,
-    FailedShard,
-    GivenByRank,
-    Grant,
-    HostsListed,
-    JobDoubted,
-    JobFinished,
-    JobInexact,
-    JobScaled,
-    JobStopAsked,
-    JobSubmitted,
-    LeaseGranted,
-    ListedHost,
-    Member,
-    NodeHeld,
-    NodePulse,
-    NodesAsked,
-    Numbers,
-    OrderDrawn,
-    Pulse,
-    Range,
-    ResultsGiven,
-    RingBroken,
-    RingLinked,
-    RingRecovered,
-    RingRepaired,
-    Scores,
-    ShardResult,
-    ShardsPlanned,
-    ShardsReported,
-    ShardsRequeued,
-    SlotNotFinite,
-    StepNotFinite,
-    StepsCommitted,
-    Taken,
-    TargetsSet,
-    Terms,
-    WorkerCaughtUp,
-    WorkerDiverged,
-    WorkerDying,
-    WorkerExited,
-    WorkerFailed,
-    WorkerFinished,
-    WorkerLeasing,
-    WorkerLeaving,
-    WorkerPulse,
-    WorkerRefused,
-    WorkerRegistered,
-    WorkerStarted,
-    WorkerStuck,
-    WorkerUnreachable,
-    WorldChanged,
-)
+from reknit.core import events, msgpack_codec
 
 CORPUS = Path(__file__).parents[1] / "core" / "corpus"
 
-_TERMS = Terms(
+_TERMS = events.Terms(
     slots=8,
     micro_batch=32,
     samples=50_000,
@@ -94,19 +21,19 @@ _TERMS = Terms(
     parameters=("fc.weight float32 10x784", "fc.bias float32 10"),
     numerics={"torch": "2.13.0", "threads": "1"},
 )
-_RANGES = (Range(worker="n1-0", first=0, end=5), Range(worker="n2-0", first=5, end=8))
+_RANGES = (events.Range(worker="n1-0", first=0, end=5), events.Range(worker="n2-0", first=5, end=8))
 _MEMBERS = (
-    Member(worker="n1-0", incarnation=4, node="n1", pid=71, address="127.0.0.1:4711", role="active"),
-    Member(worker="n2-0", incarnation=1, node="n2", pid=72, address="[::1]:4712", role="spare"),
+    events.Member(worker="n1-0", incarnation=4, node="n1", pid=71, address="127.0.0.1:4711", role="active"),
+    events.Member(worker="n2-0", incarnation=1, node="n2", pid=72, address="[::1]:4712", role="spare"),
 )
 _EVIDENCE = (
-    Evidence(about="n3-0", source="exit", observer="n3", detail="signal 9", certain=True),
-    Evidence(about="n3-0", source="ring", observer="n1-0", detail="reset by peer", certain=False),
+    events.Evidence(about="n3-0", source="exit", observer="n3", detail="signal 9", certain=True),
+    events.Evidence(about="n3-0", source="ring", observer="n1-0", detail="reset by peer", certain=False),
 )
 _BIG = 2**64 - 1  # chains are unsigned 64-bit numbers
 
-SAMPLES: tuple[Event | Pulse, ...] = (
-    JobSubmitted(
+SAMPLES: tuple[events.Event | events.Pulse, ...] = (
+    events.JobSubmitted(
         run="r1",
         script="train.py",
         args=("--lr", "0.1"),
@@ -125,26 +52,28 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         last_call=1.5,
         resume=True,
     ),
-    JobScaled(workers=6),
-    HostsListed(
+    events.JobScaled(workers=6),
+    events.HostsListed(
         run="r1",
-        hosts=(ListedHost(host="n1", slots=4, addresses=("10.0.0.1", "fd00::1")), ListedHost(host="n2")),
+        hosts=(events.ListedHost(host="n1", slots=4, addresses=("10.0.0.1", "fd00::1")), events.ListedHost(host="n2")),
         source="script:/etc/hosts.sh on n1",
     ),
-    DrainAsked(target="n2", reason="kernel update"),
-    JobStopAsked(reason="enough", at_once=True),
-    JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),
-    JobDoubted(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
-    ChaosAsked(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
-    JobFinished(run="r1", outcome="failed", reason="budget spent", step=99, state_hash="ff00", root_worker="n1-0"),
-    AgentJoined(node="n1", run="r1", host="10.0.0.1", pid=70, nproc=2, client_id=12),
-    AgentLeft(node="n1", reason="asked"),
-    NodesAsked(run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"),
-    NodeHeld(
+    events.DrainAsked(target="n2", reason="kernel update"),
+    events.JobStopAsked(reason="enough", at_once=True),
+    events.JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),
+    events.JobDoubted(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
+    events.ChaosAsked(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
+    events.JobFinished(
+        run="r1", outcome="failed", reason="budget spent", step=99, state_hash="ff00", root_worker="n1-0"
+    ),
+    events.AgentJoined(node="n1", run="r1", host="10.0.0.1", pid=70, nproc=2, client_id=12),
+    events.AgentLeft(node="n1", reason="asked"),
+    events.NodesAsked(run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"),
+    events.NodeHeld(
         node="n1", run="r1", cause="failing", until=1.75e9, seconds=120.0, count=6, reason="3 of its workers failed"
     ),
-    WorkerStarted(worker="n1-0", incarnation=4, node="n1", pid=71, attempt=3),
-    WorkerRegistered(
+    events.WorkerStarted(worker="n1-0", incarnation=4, node="n1", pid=71, attempt=3),
+    events.WorkerRegistered(
         worker="n1-0",
         incarnation=4,
         node="n1",
@@ -155,7 +84,7 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         has_state_of=41,
         client_id=13,
     ),
-    WorkerDiverged(
+    events.WorkerDiverged(
         worker="n2-0",
         incarnation=1,
         node="n2",
@@ -167,8 +96,8 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         by="own",
         observer="n1-0",
     ),
-    WorkerDying(worker="n3-0", incarnation=1, node="n3", pid=73, expected=True),
-    WorkerExited(
+    events.WorkerDying(worker="n3-0", incarnation=1, node="n3", pid=73, expected=True),
+    events.WorkerExited(
         worker="n3-0",
         incarnation=1,
         node="n3",
@@ -182,7 +111,7 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         expected=True,
         log="/var/log/n3-0.log",
     ),
-    WorkerFailed(
+    events.WorkerFailed(
         worker="n1-0",
         incarnation=4,
         error="ValueError: bad sample",
@@ -191,8 +120,8 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         slot=2,
         samples=(7, 49_999),
     ),
-    WorkerLeaving(worker="n2-0", incarnation=1, reason="SIGTERM", idle=True),
-    WorkerLeasing(
+    events.WorkerLeaving(worker="n2-0", incarnation=1, reason="SIGTERM", idle=True),
+    events.WorkerLeasing(
         worker="n2-0",
         incarnation=2,
         node="n2",
@@ -206,49 +135,51 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         tries=4,
         over=True,
     ),
-    LeaseGranted(
+    events.LeaseGranted(
         run="r1",
         token=7,
         grants=(
-            Grant(
+            events.Grant(
                 lease="embed",
                 worker="n2-0",
                 incarnation=2,
                 shards=((3, 9), (12, 13)),
                 refused="other items",
-                failed=(FailedShard(number=5, reason="ValueError: bad", token=6),),
+                failed=(events.FailedShard(number=5, reason="ValueError: bad", token=6),),
                 set_aside=1,
             ),
         ),
     ),
-    ShardsReported(
+    events.ShardsReported(
         run="r1",
         lease="embed",
         worker="n2-0",
         incarnation=2,
-        done=(Taken(token=7, shards=((3, 5),)),),
-        failed=(FailedShard(number=5, reason="ValueError: bad", token=7),),
-        returned=(Taken(token=7, shards=((6, 9),)),),
+        done=(events.Taken(token=7, shards=((3, 5),)),),
+        failed=(events.FailedShard(number=5, reason="ValueError: bad", token=7),),
+        returned=(events.Taken(token=7, shards=((6, 9),)),),
         results=2,
         want=16,
         left=True,
     ),
-    ShardsRequeued(lease="embed", shards=(5, 6), reason="the files are there now"),
-    ResultsGiven(
+    events.ShardsRequeued(lease="embed", shards=(5, 6), reason="the files are there now"),
+    events.ResultsGiven(
         run="r1",
         lease="embed",
         worker="n2-0",
         incarnation=2,
-        results=(ShardResult(number=3, token=7, value=b"\x01\xff"),),
+        results=(events.ShardResult(number=3, token=7, value=b"\x01\xff"),),
     ),
-    WorkerCaughtUp(worker="n2-0", incarnation=1, generation=3, step=42, seconds=0.75),
-    WorkerFinished(worker="n2-0", incarnation=1, generation=3, step=999, state_hash="ff00"),
-    WorkerStuck(worker="n2-0", incarnation=1, node="n2", state="T stopped", seconds=2.5),
-    WorkerUnreachable(
+    events.WorkerCaughtUp(worker="n2-0", incarnation=1, generation=3, step=42, seconds=0.75),
+    events.WorkerFinished(worker="n2-0", incarnation=1, generation=3, step=999, state_hash="ff00"),
+    events.WorkerStuck(worker="n2-0", incarnation=1, node="n2", state="T stopped", seconds=2.5),
+    events.WorkerUnreachable(
         worker="n3-0", incarnation=1, address="10.0.0.3:4713", refused=True, error="refused", observer="membership"
     ),
-    RingBroken(worker="n1-0", incarnation=4, generation=2, step=41, peer="n3-0", side="previous", error="ECONNRESET"),
-    RingLinked(
+    events.RingBroken(
+        worker="n1-0", incarnation=4, generation=2, step=41, peer="n3-0", side="previous", error="ECONNRESET"
+    ),
+    events.RingLinked(
         worker="n1-0",
         incarnation=4,
         generation=3,
@@ -257,9 +188,9 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         roll_call_seconds=0.002,
         decision="slots 3 to 4 of n3-0: n1-0 takes 3, n2-0 takes 4",
     ),
-    RingRepaired(worker="n1-0", generation=3, without=("n2-0",), step=41, seconds=0.75),
-    RingRecovered(worker="n1-0", generation=3, step=41, seconds=0.0625, computed_again=2),
-    WorldChanged(
+    events.RingRepaired(worker="n1-0", generation=3, without=("n2-0",), step=41, seconds=0.75),
+    events.RingRecovered(worker="n1-0", generation=3, step=41, seconds=0.0625, computed_again=2),
+    events.WorldChanged(
         generation=3,
         run="r1",
         status="paused",
@@ -274,10 +205,10 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         targets={"n1": 2, "n2": 0},
         restarts=5,
     ),
-    TargetsSet(run="r1", targets={"n1": 2, "n2": 0}, reason="scaled to 2 workers", decided_by="membership-1"),
-    WorkerRefused(worker="n4-0", incarnation=1, reason="seed is 1 here, 0 in the job", final=False),
-    ShardsPlanned(generation=3, version=2, slots=8, ranges=_RANGES, reason="n2-0 is slower"),
-    StepsCommitted(
+    events.TargetsSet(run="r1", targets={"n1": 2, "n2": 0}, reason="scaled to 2 workers", decided_by="membership-1"),
+    events.WorkerRefused(worker="n4-0", incarnation=1, reason="seed is 1 here, 0 in the job", final=False),
+    events.ShardsPlanned(generation=3, version=2, slots=8, ranges=_RANGES, reason="n2-0 is slower"),
+    events.StepsCommitted(
         run="r1",
         first=40,
         last=41,
@@ -288,20 +219,20 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         loss=0.1,
         computed_again=2,
     ),
-    StepNotFinite(
+    events.StepNotFinite(
         run="r1",
         step=17,
         generation=3,
-        slots=(SlotNotFinite(slot=2, worker="n2-0", samples=(41, 97)),),
+        slots=(events.SlotNotFinite(slot=2, worker="n2-0", samples=(41, 97)),),
         loss=2.5,
         steps=4,
     ),
-    EpochFinished(run="r1", epoch=1, steps=196, samples=50_000),
-    OrderDrawn(run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49),
-    CheckpointRequested(
+    events.EpochFinished(run="r1", epoch=1, steps=196, samples=50_000),
+    events.OrderDrawn(run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49),
+    events.CheckpointRequested(
         checkpoint="c7", at_step=100, reason="every 100 steps", reassigned={"n1-0": (3, 4), "n2-0": ()}
     ),
-    CheckpointWritten(
+    events.CheckpointWritten(
         checkpoint="c7",
         step=100,
         worker="n1-0",
@@ -315,24 +246,26 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         seconds=0.5,
         writers=("n1-0", "n2-0"),
     ),
-    CheckpointHeld(
+    events.CheckpointHeld(
         checkpoint="c7", step=100, worker="n2-0", chunks=1, generation=3, chain=_BIG, writers=("n1-0", "n2-0")
     ),
-    CheckpointCommitted(checkpoint="c7", step=100, path="/data/ckpt/c7", bytes=2**40, seconds=1.5, parent="c6"),
-    CheckpointFailed(checkpoint="c8", reason="no space left on device", step=200, worker="n2-0"),
-    CheckpointRestored(
+    events.CheckpointCommitted(checkpoint="c7", step=100, path="/data/ckpt/c7", bytes=2**40, seconds=1.5, parent="c6"),
+    events.CheckpointFailed(checkpoint="c8", reason="no space left on device", step=200, worker="n2-0"),
+    events.CheckpointRestored(
         run="r2", checkpoint="c7", step=100, worker="n1-0", generation=4, chain=_BIG, skipped=("c8: no manifest",)
     ),
-    CheckpointDeleted(checkpoint="c6", reason="only 5 are kept"),
-    EvaluationPart(
+    events.CheckpointDeleted(checkpoint="c6", reason="only 5 are kept"),
+    events.EvaluationPart(
         run="r1",
         evaluation="after/100/validation/0",
         step=100,
         worker="n2-0",
         generation=3,
-        scores=(Scores(names=("accuracy", "loss"), numbers=(4, 7), sums=(3.0, 0.5, 4.0, 0.25), weights=(4.0,) * 4),),
+        scores=(
+            events.Scores(names=("accuracy", "loss"), numbers=(4, 7), sums=(3.0, 0.5, 4.0, 0.25), weights=(4.0,) * 4),
+        ),
     ),
-    EvaluationFinished(
+    events.EvaluationFinished(
         run="r1",
         evaluation="after/100/validation/0",
         step=100,
@@ -342,7 +275,7 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         samples=8,
         seconds=0.5,
     ),
-    EvaluationDiffers(
+    events.EvaluationDiffers(
         run="r1",
         evaluation="after/100/validation/0",
         step=100,
@@ -351,26 +284,26 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         first="n1-0",
         detail="loss is 0.25 there, 0.5 here",
     ),
-    CollectivesGiven(
+    events.CollectivesGiven(
         run="r1",
         call="after/100/00000000000000ff/evaluate/0",
         step=100,
         worker="n2-0",
         generation=3,
         given=(
-            GivenByRank(
+            events.GivenByRank(
                 number=1,
                 rank=5,
                 collective="all_reduce(SUM)",
                 where="train.py:80",
-                tensors=(Numbers(dtype="float32", shape=(1,), data=b"\x00\x00\x80?"),),
+                tensors=(events.Numbers(dtype="float32", shape=(1,), data=b"\x00\x00\x80?"),),
                 left_out=3,
                 digest=_BIG,
             ),
         ),
     ),
-    AlertSilenced(alert="straggler", subject="n1-0", until=1.75e9, seconds=3600.0, reason="known"),
-    Alert(
+    events.AlertSilenced(alert="straggler", subject="n1-0", until=1.75e9, seconds=3600.0, reason="known"),
+    events.Alert(
         alert="worker-lost",
         subject="n3-0",
         state="raised",
@@ -379,7 +312,7 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         suggestion="look at the node's memory",
         number=2,
     ),
-    WorkerPulse(
+    events.WorkerPulse(
         worker="n1-0",
         incarnation=4,
         generation=3,
@@ -399,14 +332,14 @@ SAMPLES: tuple[Event | Pulse, ...] = (
         rss=2**31,
         current=True,
     ),
-    NodePulse(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),
+    events.NodePulse(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),
 )
 
 
-def name_of(sample: Event | Pulse) -> str:
+def name_of(sample: events.Event | events.Pulse) -> str:
     """Name of the file of a type, without its ending."""
     tag = str(sample.__struct_config__.tag)
-    return tag if isinstance(sample, Event) else f"heartbeat.{tag}"
+    return tag if isinstance(sample, events.Event) else f"heartbeat.{tag}"
 
 
 def write_missing() -> None:

@@ -23,15 +23,30 @@ REFUSED = KINDS.with_name("refused.py")
 PATIENCE = 120.0
 
 
+def script_of(kind: str) -> Path:
+    """The file that holds the script of this kind."""
+    [found] = [file for file in KINDS.parent.glob("kinds*.py") if f"\ndef {kind}(" in file.read_text()]
+    return found
+
+
 def start(
-    place: Place, kind: str, *, epochs: int, workers: int, pause: float = 0.0, slots: int = 4, script: Path = KINDS
+    place: Place,
+    kind: str,
+    *,
+    epochs: int,
+    workers: int,
+    pause: float = 0.0,
+    slots: int = 4,
+    script: Path | None = None,
 ) -> Command:
     """Start a script of some kind as a job of that name; `weights` reads what it leaves."""
     folder = place.folder / f"{kind}-{workers}"
     folder.mkdir(exist_ok=True)
     flags = ("--job", f"{kind}{workers}", "--node", "n", "--nproc-per-node", str(workers), "--slots", str(slots))
     env = place.env | {"OMP_NUM_THREADS": "1"}
-    return place.start("run", *flags, str(script), kind, str(epochs), str(folder), str(pause), env=env)
+    return place.start(
+        "run", *flags, str(script or script_of(kind)), kind, str(epochs), str(folder), str(pause), env=env
+    )
 
 
 def weights(place: Place, kind: str, workers: int | str) -> Any:
@@ -43,18 +58,27 @@ def alone(place: Place, kind: str, *, epochs: int, processes: int = 4) -> Any:
     """The same script in a world of one, without a launcher."""
     folder = place.folder / f"{kind}-alone"
     folder.mkdir()
-    command = [sys.executable, str(ALONE), str(KINDS), kind, str(epochs), str(folder)]
+    command = [sys.executable, str(ALONE), str(script_of(kind)), kind, str(epochs), str(folder)]
     env = place.env | {"OMP_NUM_THREADS": "1", "WORLD_SIZE": str(processes)}
     subprocess.run(command, check=True, env=env, timeout=PATIENCE, capture_output=True)
     return weights(place, kind, "alone")
 
 
-def under_torchrun(place: Place, kind: str, *, epochs: int, processes: int, script: Path = KINDS) -> Any:
+def under_torchrun(place: Place, kind: str, *, epochs: int, processes: int, script: Path | None = None) -> Any:
     """The same script, really started by torchrun."""
     folder = place.folder / f"{kind}-torchrun"
     folder.mkdir()
     flags = ["--standalone", "--nproc-per-node", str(processes)]
-    command = [sys.executable, "-m", "torch.distributed.run", *flags, str(script), kind, str(epochs), str(folder)]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        *flags,
+        str(script or script_of(kind)),
+        kind,
+        str(epochs),
+        str(folder),
+    ]
     subprocess.run(command, check=True, env=place.env | {"OMP_NUM_THREADS": "1"}, timeout=PATIENCE, capture_output=True)
     return weights(place, kind, "torchrun")
 

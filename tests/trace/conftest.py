@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.collector import Collector, collector
+from support.servers.collector import Collector, collector
 
 
 @pytest.fixture

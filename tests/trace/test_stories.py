@@ -12,8 +12,8 @@ from itertools import groupby
 import pytest
 
 from support.agents import until
-from support.collector import Collector, Span, moved
 from support.launchers import REKNIT, Command, Place
+from support.servers.collector import Collector, Span, moved
 
 SCRIPT = """
 import time

@@ -12,7 +12,7 @@ from reknit.core.status.fold import see
 from reknit.core.status.json_report import report
 from reknit.core.status.status import Status
 from reknit.services.monitor.decide import ALL_RULES
-from support.history import member, world
+from support.services.history import member, world
 
 
 def raised(alert: str, subject: str, *, number: int = 1, state: str = "raised") -> Alert:

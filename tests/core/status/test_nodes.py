@@ -22,8 +22,8 @@ from reknit.core.status.fold import hear, see
 from reknit.core.status.json_report import report
 from reknit.core.status.nodes import nodes
 from reknit.core.status.status import Status
-from support.history import member, registered, world
-from support.watched import TERMS
+from support.services.history import member, registered, world
+from support.services.watched import TERMS
 
 
 def came(node: str, run: str = "r1") -> AgentJoined:

@@ -11,7 +11,7 @@ from reknit.core.events import AgentJoined, CheckpointRequested, DrainAsked, Job
 from reknit.core.status import validate_request
 from reknit.core.status.fold import see
 from reknit.core.status.status import Saving, Status
-from support.history import member, registered, world
+from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
 

@@ -37,7 +37,7 @@ from reknit.core.status.fold import hear, see
 from reknit.core.status.json_report import report
 from reknit.core.status.nodes import nodes
 from reknit.core.status.status import MOST_LOSSES, Status
-from support.history import member, random_history, registered, world
+from support.services.history import member, random_history, registered, world
 
 TERMS = Terms(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)
 

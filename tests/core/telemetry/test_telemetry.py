@@ -17,7 +17,7 @@ import pytest
 from opentelemetry import trace
 
 from reknit.core import telemetry
-from support.collector import collector
+from support.servers.collector import collector
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

@@ -13,8 +13,8 @@ from reknit.core.events import (
     kind_of,
 )
 from reknit.worker.agent.cluster.log_memory import Remembered, missing, remember
-from support.history import member, registered, world
-from support.watched import TERMS
+from support.services.history import member, registered, world
+from support.services.watched import TERMS
 
 SPEC = JobSubmitted(run="r1", script="t.py")
 LOG: list[Event] = [

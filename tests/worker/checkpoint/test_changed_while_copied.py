@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 from reknit.core.broker.nats_server import Broker
 from reknit.core.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
 from reknit.core.settings.child_process_env import Endpoint
-from support.changing import fade
 from support.crews import Crew, until
+from support.scripts.changing import fade
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from reknit.core.errors import CheckpointError
 from reknit.worker.checkpoint.extend_lr_schedule import Schedules
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
-from support.flat_state import copy_out, describe
+from support.worker.flat_state import copy_out, describe
 
 Make = Callable[[torch.optim.Optimizer, int], Any]
 

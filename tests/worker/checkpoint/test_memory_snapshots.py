@@ -16,8 +16,8 @@ from reknit.worker.ring.step_agreement import Settled
 from reknit.worker.state import serialization
 from reknit.worker.state.node_memory import NodeMemory, Sealed
 from reknit.worker.state.tracked import Tracked
-from support.exchange import context
-from support.rings import wait_until
+from support.ring.exchange import context
+from support.ring.rings import wait_until
 
 
 class Worker:

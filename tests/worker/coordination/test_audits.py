@@ -12,7 +12,7 @@ from reknit.core.events import WorkerRefused
 from reknit.core.samples.micro_batch_assignment import split
 from reknit.worker.ring.majority_vote import Diverged
 from reknit.worker.ring.step_agreement import Plan
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 40
 

@@ -11,8 +11,8 @@ from reknit.core.events import RingRepaired
 from reknit.worker.agent.cluster import death_notices
 from reknit.worker.process.liveness_lock import Lifeline
 from reknit.worker.training_loop.job_event_listener import Hearing
-from support.breaks import SLOTS, calm
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.breaks import SLOTS, calm
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 TOTAL = 6
 

@@ -2,125 +2,23 @@
 
 from __future__ import annotations
 
-import functools
-import os
-import random
 import threading
-import time
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import pytest
 
-from reknit.core.events import JobDoubted, RingBroken, WorkerDiverged
+from reknit.core.events import RingBroken, WorkerDiverged
 from reknit.worker.ring import pieces
 from reknit.worker.ring.majority_vote import Diverged
 from reknit.worker.ring.reduction import Reduction
-from support.rings import PretendWorker, Rings, wait_until
-
-SLOTS, TOTAL = 6, 8
-
-
-class Healing:
-    """A ring whose links are made anew whenever they break, as membership would."""
-
-    def __init__(self, rings: Rings, names: str, total: int = TOTAL, **roles: str) -> None:
-        self.rings, self.names, self.roles = rings, list(names), roles
-        for name in names:
-            rings.add(PretendWorker(name, slots=SLOTS, total=total))
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._watch, daemon=True)
-
-    def __getitem__(self, name: str) -> PretendWorker:
-        return self.rings.workers[name]
-
-    def begin(self) -> None:
-        self.rings.world(self.names, **self.roles)
-        self._thread.start()
-
-    def _watch(self) -> None:
-        while not self._over.wait(0.002):
-            if any(b.generation == self.rings.generation for b in self.told(RingBroken)):
-                self.rings.world(self.names, **self.roles)
-
-    def told(self, kind: type) -> list[Any]:
-        workers = list(self.rings.workers.values())
-        return [event for worker in workers for event in list(worker.outlet.events) if isinstance(event, kind)]
-
-    def finish(self) -> list[str]:
-        return self.rings.finish(self.names)
-
-    def end(self) -> None:
-        self._over.set()
-        self._thread.join()
-
-
-@pytest.fixture
-def rings() -> Iterator[Rings]:
-    r = Rings()
-    yield r
-    r.close()
-
-
-@pytest.fixture
-def heal(rings: Rings) -> Iterator[Any]:
-    made: list[Healing] = []
-
-    def make(names: str, total: int = TOTAL, **roles: str) -> Healing:
-        made.append(Healing(rings, names, total, **roles))
-        return made[-1]
-
-    yield make
-    for one in made:
-        if one._thread.ident:
-            one.end()
-
-
-@functools.cache
-def calm_run(total: int) -> str:
-    r = Rings()
-    try:
-        r.add(PretendWorker("x", slots=SLOTS, total=total))
-        r.world(["x"])
-        return r.finish(["x"])[0]
-    finally:
-        r.close()
+from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, calm_run, go_slowly, spoil
+from support.ring.rings import PretendWorker, wait_until
 
 
 @pytest.fixture
 def calm() -> str:
     return calm_run(TOTAL)
-
-
-LONG = 60
-
-
-def go_slowly(*workers: PretendWorker) -> None:
-    """Let these take their time for each slot, so that others can learn meanwhile."""
-    for worker in workers:
-        worker.hold = lambda _step, _slot: time.sleep(0.002)
-
-
-def spoil(worker: PretendWorker, when: str, step: int, *, what: str = "weights") -> list[int]:
-    """Change one bit of the worker once, at this moment of this step; the list holds the step once it is done."""
-    done: list[int] = []
-
-    def meddle(now: str, at: int) -> None:
-        if (now, at) != (when, step) or done:
-            return
-        done.append(at)
-        if what == "weights":
-            worker.weights = worker.weights.copy()  # torch's memory is its own; here an older array may be shared
-            worker.weights.view(np.uint32)[worker.weights.size // 2] ^= 1 << 20
-        else:
-            worker.shared.results[at].buffer[43] ^= 1
-
-    worker.meddle = meddle
-    return done
-
-
-MOMENTS = ["compute", "put", "verify", "verified", "apply", "applied"]
 
 
 @pytest.mark.parametrize("victim", "abc")
@@ -313,144 +211,9 @@ def test_the_same_worker_twice(heal):
     assert [w.worker for w in ring.told(WorkerDiverged)] == ["b", "b"]
 
 
-def test_whoever_learned_from_a_wrong_teacher_is_wrong_too(heal):
-    """The bit flips just before the teacher's state is copied: then the learner has it as well."""
-    ring = heal("abd", LONG)
-    workers = [ring[n] for n in "abd"]
-    go_slowly(*workers)
-    spoilt: list[str] = []
-
-    def spoil_before_copying(teacher: PretendWorker) -> None:
-        was = teacher.shared.copies.begin
-
-        def begin(step: int) -> Any:
-            if step >= 3 and not spoilt:
-                spoilt.append(teacher.name)
-                teacher.weights = teacher.weights.copy()
-                teacher.weights.view(np.uint32)[9] ^= 1 << 9
-            return was(step)
-
-        teacher.shared.copies.begin = begin
-
-    for teacher in workers:
-        spoil_before_copying(teacher)
-    ring.begin()
-    wait_until(lambda: workers[0].shared.step > 3)
-    joiner = ring.rings.add(PretendWorker("c", slots=SLOTS, total=LONG, seed=7))
-    ring.names = list("abdc")
-    ring.rings.world(ring.names)
-    assert set(ring.finish()) == {calm_run(LONG)}
-    assert joiner.applied
-    assert spoilt[0] in {w.worker for w in ring.told(WorkerDiverged)}
-
-
-def test_a_candidate_that_is_spoilt_before_it_is_let_in_begins_anew(heal):
-    ring = heal("ab", LONG)
-    go_slowly(ring["a"], ring["b"])
-    ring.begin()
-    wait_until(lambda: ring["a"].shared.step > 3)
-    joiner = PretendWorker("c", slots=SLOTS, total=LONG, seed=7)
-    spoilt: list[int] = []
-
-    def meddle(when: str, step: int) -> None:
-        if when == "applied" and not spoilt:  # its own doing: nobody sends it wrong bits
-            spoilt.append(step)
-            joiner.weights = joiner.weights.copy()
-            joiner.weights.view(np.uint32)[9] ^= 1 << 9
-
-    joiner.meddle = meddle
-    ring.rings.add(joiner)
-    shared = joiner.shared
-    wait_until(
-        lambda: ring.told(WorkerDiverged) and not shared.learning and shared.whole and shared.main_step == shared.step,
-        what="it is found and has caught up again",
-    )
-    ring.names = list("abc")
-    ring.rings.world(ring.names, planned=True)
-    assert set(ring.finish()) == {calm_run(LONG)}
-    (told,) = ring.told(WorkerDiverged)
-    assert (told.worker, told.observer, told.step) == ("c", "c", spoilt[0] + 1)
-    assert joiner.engine.standing._candidate.begun == 2
-
-
-def test_a_newcomer_that_differs_from_what_a_sole_worker_has_committed_makes_the_run_go_back(heal):
-    """Alone nobody looks at it; whoever learns beside it does, and then nobody knows who is right."""
-    ring = heal("a", LONG)
-    a = ring["a"]
-    go_slowly(a)
-    ring.begin()
-    wait_until(lambda: a.shared.step > 3)
-    c = ring.rings.add(PretendWorker("c", slots=SLOTS, total=LONG, seed=7))
-    wait_until(lambda: c.applied, what="it has the state")
-    spoil(a, "verified", a.shared.step + 2)
-    wait_until(lambda: c.error or a.outcome, what="it is noticed")
-    assert isinstance(c.error, Diverged)
-    (told,) = (e for e in c.outlet.events if isinstance(e, JobDoubted))
-    assert told.worker == "c"
-    assert told.step <= a.shared.step
-    assert told.reason in str(c.error)
-
-
 def test_with_verification_off_nothing_is_asked_for(rings, calm):
     for name in "ab":
         rings.add(PretendWorker(name, slots=SLOTS, total=TOTAL, verify=False))
     rings.world(["a", "b"])
     assert set(rings.finish(["a", "b"])) == {calm}
     assert not any("verify" in line for name in "ab" for line in rings.workers[name].trail)
-
-
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "8"))))
-def test_a_storm_of_flips_deaths_and_joins_never_ends_with_wrong_bits(heal, seed):
-    """Random histories; the seed says all. Either the calm run's bits, or nobody goes on: never others."""
-    rng = random.Random(seed)
-    names = "abcde"[: rng.randrange(2, 6)]
-    ring = heal(names, LONG)
-    flips: list[tuple[str, str, int]] = []
-
-    def let_flip(worker: PretendWorker) -> None:
-        due = sorted(rng.sample(range(2, LONG - 6), rng.randrange(0, 3)))
-        moments = [rng.choice(MOMENTS) for _ in due]
-
-        def meddle(when: str, step: int) -> None:
-            if due and step >= due[0] and when == moments[0] and step < LONG - 2:
-                flips.append((worker.name, when, step))
-                due.pop(0)
-                moments.pop(0)
-                worker.weights = worker.weights.copy()
-                worker.weights.view(np.uint32)[rng.randrange(worker.weights.size)] ^= 1 << rng.randrange(32)
-
-        worker.meddle = meddle
-
-    for name in names:
-        let_flip(ring[name])
-        ring[name].hold = lambda _step, _slot: time.sleep(0.0005)
-    ring.begin()
-    for change in range(rng.randrange(0, 4)):
-        at = rng.randrange(LONG - 10)
-        wait_until(lambda at=at: any(w.error or w.outcome or w.shared.step >= at for w in ring.rings.workers.values()))
-        if any(w.error or w.outcome for w in ring.rings.workers.values()):
-            break
-        if rng.random() < 0.5 and len(ring.names) > 2:  # what flips between two looks of one that is alone, nobody sees
-            victim = rng.choice(ring.names)
-            if any(ring[n].shared.whole and ring[n].shared.step > 0 for n in ring.names if n != victim):
-                ring.names = [n for n in ring.names if n != victim]
-                ring[victim].kill()
-        else:
-            joiner = PretendWorker(f"j{change}", slots=SLOTS, total=LONG, seed=9)
-            let_flip(joiner)
-            ring.rings.add(joiner)
-            ring.names = [*ring.names, joiner.name]
-        ring.rings.world(ring.names, **ring.roles)
-    workers = ring.rings.workers
-
-    def over() -> bool:
-        ended = all(workers[n].outcome or workers[n].error for n in ring.names)
-        return ended or any(w.error for w in workers.values())
-
-    wait_until(over, what=f"the end of {flips}")
-    gave_up = [w.error for w in workers.values() if w.error is not None]
-    if gave_up:
-        assert all(isinstance(e, Diverged) for e in gave_up), gave_up
-        assert flips
-        return
-    assert {workers[n].digest for n in ring.names} == {calm_run(LONG)}, flips

@@ -14,8 +14,8 @@ from reknit.worker.ring.resend_result import Committed
 from reknit.worker.ring.step_agreement import Settled
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.tracked import Tracked
-from support.exchange import exchange
-from support.rings import Memory, wait_until
+from support.ring.exchange import exchange
+from support.ring.rings import Memory, wait_until
 
 OWNERS = (Range(worker="w", first=0, end=2), Range(worker="v", first=2, end=4))
 

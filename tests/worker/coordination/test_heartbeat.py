@@ -5,7 +5,7 @@ from __future__ import annotations
 from reknit.core.events import Terms
 from reknit.core.samples.sample_order import course_of
 from reknit.worker.coordination.heartbeat import Gauge
-from support.exchange import exchange
+from support.ring.exchange import exchange
 
 
 def test_the_first_slot_does_not_tell_how_fast_it_is() -> None:

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from reknit.worker.thread_exchange.copy_requests import StateCopy
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 6, 300
 

@@ -26,9 +26,9 @@ from reknit.core.events import (
 )
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew, alone, until
-from support.examined import DATA, MICRO, SAMPLES
+from support.scripts.examined import DATA, MICRO, SAMPLES
 
-SCRIPT = "support.examined:train"
+SCRIPT = "support.scripts.examined:train"
 BATCHES = -(-SAMPLES // MICRO)
 
 

@@ -25,7 +25,7 @@ from reknit.worker.file_cache.open_file import Files
 from reknit.worker.file_cache.peer_files import FileServer, ranked
 from reknit.worker.links.listener import Listener
 from support.buses import wait_until
-from support.file_source import Source
+from support.servers.file_source import Source
 
 FILES = 15
 fork = multiprocessing.get_context("fork")
@@ -255,7 +255,7 @@ def test_paths_are_addresses_too(town: Town, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_an_object_store_that_fails_now_and_then_is_read_once(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    from support.object_server import BUCKET, ObjectServer
+    from support.servers.object_server import BUCKET, ObjectServer
 
     server = ObjectServer()
     try:

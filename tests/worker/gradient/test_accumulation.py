@@ -21,7 +21,7 @@ from reknit.core.samples.exactly_once import verify
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew, alone, until
 
-SCRIPT = "support.growing:train"
+SCRIPT = "support.scripts.growing:train"
 X = torch.randn(44, 5, generator=torch.Generator().manual_seed(1))
 DATA = TensorDataset(X, X.sum(1, keepdim=True))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -11,18 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.core.events import Range
-from reknit.worker.gradient.backward_hooks import REHEARSALS, STEADY, Arrivals
+from reknit.worker.gradient.backward_hooks import STEADY
 from reknit.worker.gradient.flat_buffer import Flat
-from reknit.worker.gradient.overlap_trial import Overlap
-from reknit.worker.links.link import LinkBroken
 from reknit.worker.state.tracked import Tracked
-from support.exchange import exchange
-
-LEARNING = STEADY + REHEARSALS
-WIDTH = 192
-Script = Callable[[nn.Module, int], None]
-"""What a script does with a micro-batch: forward, backward, and what else it likes; gets the slot's number."""
+from support.worker.hooked_model import LEARNING, WIDTH, Desk, expected, plain, tower, twice
 
 
 @pytest.fixture(autouse=True)
@@ -31,98 +22,6 @@ def one_thread():
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(before)
-
-
-class Desk:
-    """A main thread's side for one worker with one slot a step; the test plays the engine."""
-
-    def __init__(self, model: nn.Module, when: str = "on", slots: int = 1) -> None:
-        self.model = model
-        self.flat = Flat(Tracked(model=model))
-        self.shared = exchange("a", self.flat.shape, slots=slots, total=1000)
-        self.stock(slots)
-        self.said: list[str] = []
-        self.broken: list[int] = []
-        self.overlap = Overlap(when)
-        self.shared.early.on_spoilt = self.broken.append
-        self.arrivals = Arrivals(self.flat, self.shared, self.overlap, self.said.append)
-        self.slots = slots
-        self.step = -1
-        self.given: list[int] = []
-        self.cut = self.flat.shape.pieces()
-
-    def begin(self) -> None:
-        """A step and its reduction begin."""
-        self.step += 1
-        with self.shared.cv:
-            self.shared._drop_computed()
-            self.shared.step, self.shared.owners = self.step, (Range(worker="a", first=0, end=self.slots),)
-        self.shared.begin(self.step)
-        self.shared.early.anew(7)
-
-    def slot(self, script: Script, slot: int = 0, *, full: bool = True) -> np.ndarray:
-        """Run one slot; what was handed in."""
-        torch.manual_seed(1000 * self.step + slot)
-        self.flat.begin_slot()
-        self.arrivals.begin(self.step, slot, full=full)
-        script(self.model, self.step)
-        self.given.append(self.looked())
-        if self.flat.look():
-            self.arrivals.renew()
-            self.shared.own_shape, self.cut = self.flat.shape, self.flat.shape.pieces()
-            self.stock(self.slots)
-        buffer, copied = self.arrivals.end()
-        out = self.shared.pool.take() if buffer is None else buffer
-        weight = 1.0 if full else 0.5
-        self.flat.collect(out, weight=weight, scale=weight, loss=1.5, counts=4, copied=copied)
-        self.shared.put(self.step, slot, out)
-        self.arrivals.handed_in()
-        return out
-
-    def stock(self, slots: int) -> None:
-        """Buffers of zeros: what is no number is never written."""
-        self.shared.pool.give(self.shared.pool.take(self.flat.shape))
-        self.shared.pool._free = [np.zeros(self.flat.shape.nbytes, np.uint8) for _ in range(slots + 4)]
-
-    def look(self, _parameter: torch.Tensor) -> None:
-        """A hook that looks in the middle of backward."""
-        self.looked()
-
-    def looked(self) -> int:
-        """As the engine: how many pieces may be used now."""
-        try:
-            return sum(self.shared.early.ready(n) is not None for n in range(len(self.cut)))
-        except LinkBroken:
-            return -1
-
-
-def expected(model: nn.Module, script: Script, steps: int) -> list[bytes]:
-    """The same without any of it."""
-    model = copy.deepcopy(model)
-    flat = Flat(Tracked(model=model))
-    found = []
-    for step in range(steps):
-        torch.manual_seed(1000 * step)
-        flat.begin_slot()
-        script(model, step)
-        flat.look()
-        out = np.zeros(flat.shape.nbytes, np.uint8)
-        flat.collect(out, weight=1.0, scale=1.0, loss=1.5, counts=4)
-        found.append(out.tobytes())
-    return found
-
-
-def tower(dtype: torch.dtype = torch.float32, layers: int = 6) -> nn.Module:
-    torch.manual_seed(3)
-    return nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers))).to(dtype)
-
-
-def plain(model: nn.Module, step: int) -> None:
-    x = torch.randn(4, WIDTH)
-    if isinstance(model, nn.Sequential):
-        x = x.to(model[0].weight.dtype)
-    out = model(x)
-    (out.abs() if out.is_complex() else out).square().mean().float().backward()
 
 
 class Tied(nn.Module):
@@ -159,11 +58,6 @@ class Complicated(nn.Module):
         x = (x.to(torch.complex64) @ self.wave).abs()
         x = self.wide(x.double()).to(torch.bfloat16)
         return self.head(self.short(x).float())
-
-
-def twice(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    plain(model, step)
 
 
 class Scarce(nn.Module):
@@ -261,118 +155,6 @@ def test_a_slot_of_an_uneven_tail_is_weighted_and_does_not_go_early():
     out = np.zeros(flat.shape.nbytes, np.uint8)
     flat.collect(out, weight=0.5, scale=0.5, loss=1.5, counts=4)
     assert handed_in.tobytes() == out.tobytes()
-
-
-def clipped(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
-
-
-def scaled_behind_the_back(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    model[2].weight.grad.data.mul_(0.5)  # bumps no version counter
-
-
-def one_bit(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    model[0].weight.grad.data.view(torch.int32)[3, 3] ^= 1
-
-
-def dropped(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    model[5].bias.grad = None
-
-
-def replaced(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    model[1].weight.grad = torch.zeros_like(model[1].weight)
-
-
-def unscaled(model: nn.Module, step: int) -> None:
-    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    scaler.scale(model(torch.randn(4, WIDTH)).square().mean()).backward()
-    scaler.unscale_(optimizer)
-
-
-def double(parameter: torch.Tensor) -> None:
-    parameter.grad.mul_(2)
-
-
-def hooked(model: nn.Module, step: int) -> None:
-    if not hasattr(model, "hooked"):
-        model.hooked = [p.register_post_accumulate_grad_hook(double) for p in model.parameters()]
-    plain(model, step)
-
-
-def negative_zero(model: nn.Module, step: int) -> None:
-    plain(model, step)
-    model[3].bias.grad.zero_().neg_()
-
-
-CHANGES = [clipped, scaled_behind_the_back, one_bit, dropped, replaced, unscaled, negative_zero]
-
-
-@pytest.mark.parametrize("script", [*CHANGES, hooked], ids=lambda script: script.__name__)
-def test_a_script_that_changes_gradients_in_every_slot_is_found_out_in_the_rehearsal(script):
-    steps = LEARNING + 2
-    desk = Desk(tower())
-    for right in expected(tower(), script, steps):
-        desk.begin()
-        assert desk.slot(script).tobytes() == right
-    assert desk.given == [0] * steps
-    assert not desk.arrivals.possible
-    (said,) = desk.said
-    assert "after backward has finished it" in said
-    assert desk.broken == []
-
-
-@pytest.mark.parametrize("script", [*CHANGES, twice], ids=lambda script: script.__name__)
-def test_a_change_after_pieces_were_given_breaks_the_ring_and_ends_overlap(script):
-    steps = LEARNING + 4
-    changed = LEARNING + 1
-
-    def sometimes(model: nn.Module, step: int) -> None:
-        if step == changed:
-            desk_looks.append(True)
-            script(model, step)
-        else:
-            plain(model, step)
-
-    desk_looks: list[bool] = []
-    desk = Desk(tower())
-    for step, right in enumerate(expected(tower(), sometimes, steps)):
-        desk.begin()
-        if step != changed:
-            assert desk.slot(sometimes).tobytes() == right
-            continue
-        # the engine takes its pieces during the backward, as soon as they are there
-        hook = desk.model[0].weight.register_post_accumulate_grad_hook(desk.look)
-        held = desk.shared.early._buffer
-        handed_in = desk.slot(sometimes)
-        hook.remove()
-        assert handed_in is not held
-        assert handed_in.tobytes() == right, "what is reduced again is right"
-        assert desk.broken == [7], "the links of that reduction's generation"
-        assert "after backward has finished it" in desk.shared.early.spoilt
-        with pytest.raises(LinkBroken, match="reduced again without"):
-            desk.shared.early.ready(0)
-    assert desk.given[LEARNING] > 0
-    assert desk.given[changed + 1 :] == [0] * (steps - changed - 1)
-    assert not desk.arrivals.possible
-    assert len(desk.said) == 1
-
-
-def test_a_change_before_any_piece_was_taken_breaks_nothing():
-    desk = Desk(tower())
-    rights = expected(tower(), lambda model, step: (clipped if step == LEARNING else plain)(model, step), LEARNING + 2)
-    desk.looked = lambda: 0  # the engine is busy elsewhere
-    for step, right in enumerate(rights):
-        desk.begin()
-        assert desk.slot(clipped if step == LEARNING else plain).tobytes() == right
-    assert desk.broken == []
-    assert desk.shared.early.spoilt == ""
-    assert not desk.arrivals.possible
 
 
 def test_gradients_that_come_now_and_then_are_not_given():

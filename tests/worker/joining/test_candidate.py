@@ -13,9 +13,9 @@ import pytest
 from reknit.core.events import Member
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.result_backlog_limit import Limit
-from support.feeds import Course, PretendMember, Truth
-from support.meddler import Meddler
-from support.rings import wait_until
+from support.ring.feeds import Course, PretendMember, Truth
+from support.ring.meddler import Meddler
+from support.ring.rings import wait_until
 
 
 @pytest.fixture

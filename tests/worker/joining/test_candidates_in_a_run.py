@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 6, 500
 

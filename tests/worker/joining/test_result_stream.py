@@ -18,8 +18,8 @@ from reknit.worker.joining.result_backlog_limit import Limit
 from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.ring.resend_result import Committed
 from reknit.worker.thread_exchange.tasks import Result
-from support.feeds import SECRET, Course, Truth
-from support.rings import wait_until
+from support.ring.feeds import SECRET, Course, Truth
+from support.ring.rings import wait_until
 
 BIG = 500_000
 """Floats of a result that no socket's buffers swallow when some of them wait (2 MB)."""

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from support.feeds import Course
-from support.rings import wait_until
+from support.ring.feeds import Course
+from support.ring.rings import wait_until
 
 
 @pytest.fixture

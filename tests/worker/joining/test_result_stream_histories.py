@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from reknit.worker.joining import peer_connection
-from support.feeds import Course
-from support.meddler import Meddler
+from support.ring.feeds import Course
+from support.ring.meddler import Meddler
 
 HELLO = 500
 """More bytes than a member says before its first answer."""

@@ -14,8 +14,8 @@ import pytest
 from reknit.core.events import Member
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.result_backlog_limit import Limit
-from support.feeds import Course, PretendCandidate, Truth
-from support.rings import wait_until
+from support.ring.feeds import Course, PretendCandidate, Truth
+from support.ring.rings import wait_until
 
 FLOATS = 2_000_000
 """Results and states of 8 MB: more than sockets take at once, so that a signal comes in the middle of one."""
@@ -26,7 +26,7 @@ class Process:
     def __init__(self, name: str) -> None:
         self.name = name
         self.child = subprocess.Popen(
-            [sys.executable, "-m", "support.member_process", name, str(FLOATS)],
+            [sys.executable, "-m", "support.ring.member_process", name, str(FLOATS)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=TESTS,
@@ -156,7 +156,7 @@ def test_a_candidate_process_that_is_stopped_delays_nobody_and_is_cut_off(monkey
     code = (
         "import sys, threading\n"
         "from reknit.core.events import Member\n"
-        "from support.feeds import PretendCandidate, Truth\n"
+        "from support.ring.feeds import PretendCandidate, Truth\n"
         "c = PretendCandidate('c', Truth(int(sys.argv[2])))\n"
         "c.candidate.follow([Member(worker='m0', incarnation=1, node='m0', pid=0, address=sys.argv[1])], 1, None)\n"
         "threading.Event().wait(120)\n"

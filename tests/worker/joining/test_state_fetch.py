@@ -13,10 +13,10 @@ from reknit.core.events import Member
 from reknit.worker.joining import peer_connection, state_fetch
 from reknit.worker.joining.state_fetch import Fetcher
 from reknit.worker.thread_exchange.copy_requests import StateCopy
-from support.exchange import exchange
-from support.feeds import Course, Truth, digest
-from support.meddler import Meddler
-from support.rings import wait_until
+from support.ring.exchange import exchange
+from support.ring.feeds import Course, Truth, digest
+from support.ring.meddler import Meddler
+from support.ring.rings import wait_until
 
 LARGE = 4_000_000
 """Floats of a state that no socket's buffers swallow (16 MB)."""

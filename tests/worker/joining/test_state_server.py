@@ -10,9 +10,9 @@ import pytest
 from reknit.worker.joining import peer_connection
 from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.thread_exchange.copy_requests import StateCopy
-from support.exchange import exchange
-from support.feeds import SECRET, Course
-from support.rings import wait_until
+from support.ring.exchange import exchange
+from support.ring.feeds import SECRET, Course
+from support.ring.rings import wait_until
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from reknit.worker.ring.pieces import Piece, Section, Shape
 from reknit.worker.ring.reduction import Reduction
 from reknit.worker.ring.route import Route
 from reknit.worker.ring.step_agreement import Settled, Wishes
-from support.links import linked
+from support.ring.links import linked
 
 CUT = (Piece("f4", 0, 16), Piece("f4", 16, 32))
 STEP = 7

@@ -20,8 +20,8 @@ from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import Link, LinkBroken
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello, Refused
-from support.links import linked
-from support.rings import wait_until
+from support.ring.links import linked
+from support.ring.rings import wait_until
 
 
 @pytest.fixture

@@ -23,8 +23,8 @@ from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.links.shared_memory import CHUNK, CHUNKS, LEAST, Incoming, Outgoing
 from reknit.worker.links.shared_memory_setup import Door, Offer
-from support.links import GENERATION, linked
-from support.rings import wait_until
+from support.ring.links import GENERATION, linked
+from support.ring.rings import wait_until
 
 
 @pytest.fixture

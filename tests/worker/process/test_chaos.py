@@ -12,7 +12,7 @@ import torch
 from reknit.core.events import ChaosAsked
 from reknit.worker.process.flip_bit import Chaos, flip
 from reknit.worker.state.tracked import Tracked
-from support.rings import wait_until
+from support.ring.rings import wait_until
 
 
 class Bench:

@@ -13,7 +13,7 @@ from reknit.worker.ring.redundant_computation import EVERY, TRIES, Try, Verdict,
 from reknit.worker.ring.resend_result import Committed
 from reknit.worker.ring.step_agreement import Settled
 from reknit.worker.thread_exchange.audit_tasks import Auditing
-from support.exchange import exchange
+from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")
 

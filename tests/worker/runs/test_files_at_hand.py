@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from support.agents import until
-from support.file_source import Source
-from support.jobs import PATIENCE, Job
 from support.launchers import Place
-from support.trainings import SCRIPT, STEPS_AN_EPOCH
+from support.runs.jobs import PATIENCE, Job
+from support.runs.step_notes import SCRIPT, STEPS_AN_EPOCH
+from support.servers.file_source import Source
 
 DATA = "data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))"
 FAR = '''

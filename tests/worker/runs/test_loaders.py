@@ -11,7 +11,7 @@ from reknit.core.samples.exactly_once import verify
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew, alone, until
 
-SCRIPT = "support.loaders:train"
+SCRIPT = "support.scripts.loaders:train"
 
 
 def test_loader_processes_and_deaths_change_no_bit(endpoint: Endpoint, tmp_path: Path) -> None:

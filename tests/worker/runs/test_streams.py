@@ -11,7 +11,7 @@ from reknit.core.samples.exactly_once import verify
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew, alone
 
-SCRIPT = "support.streams:train"
+SCRIPT = "support.scripts.streams:train"
 
 
 @pytest.mark.parametrize("processes", [0, 2])

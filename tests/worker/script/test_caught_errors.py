@@ -10,8 +10,8 @@ import pytest
 from reknit.core.broker.nats_server import Broker
 from reknit.core.events import WorkerFailed
 from reknit.core.settings.child_process_env import Endpoint
-from support.catching import train
 from support.crews import Crew, alone, until
+from support.scripts.catching import train
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 

@@ -26,7 +26,7 @@ from reknit.worker.process.failure import Left
 from reknit.worker.session import current_session, lease_api
 from reknit.worker.session.lease_api import Lease, Shard
 from support.buses import wait_until
-from support.service_process import ServiceProcess
+from support.services.service_process import ServiceProcess
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from reknit.core.errors import UsageError
 from reknit.worker.session.once_per_machine import once
 from support.crews import server
 from support.launchers import Place
-from support.preparing import prepare
+from support.scripts.preparing import prepare
 
 
 def test_one_does_it_and_the_next_if_it_dies_in_the_middle(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from reknit.core.errors import UsageError
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew
 
-SCRIPT = "support.keeper:train"
+SCRIPT = "support.scripts.keeper:train"
 
 
 def test_only_the_lead_writes(endpoint: Endpoint, tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from reknit.worker.state import digest
 from reknit.worker.state.digest import Watch, WeightsDigest
 from reknit.worker.state.tracked import Tracked
-from support import flat_state
+from support.worker import flat_state
 
 
 class Odd(torch.nn.Module):

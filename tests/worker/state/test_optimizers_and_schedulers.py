@@ -12,7 +12,7 @@ from torch.optim.swa_utils import SWALR
 
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
-from support.flat_state import copy_out, describe
+from support.worker.flat_state import copy_out, describe
 
 OPTIMIZERS = [
     *("ASGD", "Adadelta", "Adafactor", "Adagrad", "Adam", "AdamW", "Adamax", "LBFGS", "NAdam", "RAdam", "RMSprop"),

@@ -12,7 +12,7 @@ from reknit.core.events import RingBroken
 from reknit.worker.links.frames import Kind
 from reknit.worker.ring.pieces import Shape
 from reknit.worker.ring.reduction import Reduction
-from support.rings import FLOATS, PretendWorker, Rings, wait_until
+from support.ring.rings import FLOATS, PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 10
 SIZE = 1024

@@ -13,7 +13,7 @@ from reknit.worker.ring.pieces import Section, Shape
 from reknit.worker.ring.resend_result import Committed
 from reknit.worker.ring.step_agreement import Settled, SlotNote, Wishes, decode, encode, settle
 from reknit.worker.thread_exchange.newcomer_self_check import Rehearsal, gradient_digest
-from support.rings import PretendWorker, Rings, wait_until
+from support.ring.rings import PretendWorker, Rings, wait_until
 
 OWNERS = (Range(worker="a", first=0, end=3), Range(worker="b", first=3, end=6))
 SLOTS, TOTAL = 6, 60

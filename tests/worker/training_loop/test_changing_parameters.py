@@ -18,8 +18,8 @@ from reknit.core.broker.nats_server import Broker
 from reknit.core.errors import UsageError
 from reknit.core.events import WorkerRefused
 from reknit.core.settings.child_process_env import Endpoint
-from support.changing import CHANGES, train
 from support.crews import Crew, alone, until
+from support.scripts.changing import CHANGES, train
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 

@@ -12,9 +12,9 @@ from reknit.core.broker.nats_server import Broker
 from reknit.core.events import WorkerFinished, WorkerLeaving
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew, Gate, until
-from support.leavers import train
+from support.scripts.leavers import train
 
-SCRIPT = "support.leavers:train"
+SCRIPT = "support.scripts.leavers:train"
 JOINED = 250
 """By then a newcomer has long joined: steps take at least 5 ms."""
 

@@ -15,8 +15,8 @@ from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.cases import CASES, Case, hashes, make
 from support.crews import Crew, alone
-from support.flat_state import copy_out, describe
-from support.plain import plain
+from support.worker.flat_state import copy_out, describe
+from support.worker.plain import plain
 
 SCRIPT = "support.cases:train"
 

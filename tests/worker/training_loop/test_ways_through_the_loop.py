@@ -6,7 +6,6 @@ import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,10 +15,9 @@ from torch import nn
 
 import reknit
 from reknit.core.errors import UsageError
-from reknit.core.settings.child_process_env import Endpoint
 from reknit.worker.process import script_misuse
-from support.crews import Crew
-from support.passes import ROWS, X, Y, backward, lbfgs, net
+from support.scripts.passes import ROWS, backward, net
+from support.worker.loop_bodies import equal, plain, train
 
 
 @pytest.fixture(autouse=True)
@@ -37,103 +35,6 @@ def follows(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer, in_pl
             else:
                 slow.data = slow.data * 0.9 + fast.data * 0.2
     optimizer.step()
-
-
-def train(in_step: Callable[[Any, nn.Module, torch.optim.Optimizer], None], **more: Any) -> nn.Module:
-    """Train, with all that is done in a step given."""
-    model = net()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with reknit.join() as ring:
-        teacher = net().requires_grad_(False)
-        ring.track(model=model, optimizer=optimizer, teacher=teacher)
-        for step in ring.steps(ROWS, **({"micro_batch": 8, "slots": 4, "epochs": 2} | more)):
-            step.teacher = teacher
-            in_step(step, model, optimizer)
-    return model
-
-
-def plain(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    for batch in step:
-        backward(step, model, batch)
-    optimizer.step()
-
-
-def equal(a: nn.Module, b: nn.Module) -> bool:
-    return all(torch.equal(p, q) for p, q in zip(a.parameters(), b.parameters(), strict=True))
-
-
-# ------------------------------------------------------------------------------------------------------- further passes
-
-
-def test_lbfgs_comes_to_what_it_comes_to_in_plain_torch() -> None:
-    model = net()
-    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
-    losses = []
-    for _ in range(5):
-        last = 0.0
-
-        def closure() -> torch.Tensor:
-            nonlocal last
-            optimizer.zero_grad()
-            loss = F.cross_entropy(model(X), Y)
-            loss.backward()
-            last = loss.item()
-            return loss
-
-        optimizer.step(closure)
-        losses.append(last)
-    assert [float.fromhex(loss) for loss in lbfgs(None)] == pytest.approx(losses, abs=2e-3)
-    assert losses[-1] < 0.05
-
-
-def test_further_passes_have_the_same_bits_in_a_crew_whoever_dies(endpoint: Endpoint, tmp_path: Path) -> None:
-    expected = lbfgs(None)
-    with Crew(endpoint, tmp_path, "support.passes:lbfgs", joins=False) as crew:
-        crew.start("w0", "w1", "w2", hold={"w2": (2, 0)})
-        crew.world("w0", "w1", "w2")
-        crew.held("w2")
-        crew.kill("w2")
-        crew.world("w0", "w1")
-        assert crew.finish("w0", "w1") == {"w0": expected, "w1": expected}
-
-
-def test_the_gradient_of_a_further_pass_is_taken_with_the_weights_of_then() -> None:
-    """As SAM does: a step up, the gradient there, back, and a step with it."""
-
-    def sharp(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        for batch in step:
-            backward(step, model, batch)
-        assert step.loss == pytest.approx(F.cross_entropy(model(X), Y).item())
-        up = [0.05 * p.grad for p in model.parameters() if p.grad is not None]
-        with torch.no_grad():
-            for p, u in zip(model.parameters(), up, strict=True):
-                p.add_(u)
-        for batch in step:
-            backward(step, model, batch)
-        loss = F.cross_entropy(model(X), Y)
-        assert step.loss == pytest.approx(loss.item())
-        for p, g in zip(model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True):
-            torch.testing.assert_close(p.grad, g)
-        with torch.no_grad():
-            for p, u in zip(model.parameters(), up, strict=True):
-                p.sub_(u)
-        optimizer.step()
-
-    train(sharp, micro_batch=24)
-
-
-def test_a_pass_that_only_looks_leaves_the_gradient_in_place() -> None:
-    def looks(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        for batch in step:
-            backward(step, model, batch)
-        loss = step.loss
-        assert sum(len(x) for x, _ in step) == 32
-        assert step.loss == loss
-        for _ in step:
-            break
-        optimizer.step()
-
-    assert equal(train(looks), train(plain))
 
 
 # ------------------------------------------------------------------------------------------- works as in plain torch

@@ -23,8 +23,8 @@ from reknit.worker.ring.step_agreement import Settled, Wishes
 from reknit.worker.transport import group_transport
 from reknit.worker.transport.group_transport import GroupTransport, Unusable
 from reknit.worker.transport.link_watch import Watch
-from support.over_gloo import Backend
-from support.pairs import pair
+from support.ring.pairs import pair
+from support.scripts.over_gloo import Backend
 
 W, V = (buffer_schema.pack([Item(name, "float32", (size,))]) for name, size in (("w", 100), ("v", 20)))
 SHAPE = Shape((Section("f4", 0, 400, gradients=400), Section("f8", 400, 424), Section("raw", 424, 440)), W)

@@ -16,7 +16,7 @@ from reknit.worker.transport.choice import Choice
 from support.crews import Crew
 
 GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0
-SCRIPT = "support.on_gpu:train"
+SCRIPT = "support.scripts.on_gpu:train"
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 1, reason="no GPU here: NCCL cannot run")]
 
 

@@ -10,7 +10,7 @@ from torch._C._distributed_c10d import Store
 from reknit.worker.links.link import Link
 from reknit.worker.ring.all_gather import circulate
 from reknit.worker.transport.process_group import MeetingStore
-from support.pairs import pair
+from support.ring.pairs import pair
 
 
 def each(size: int, do: Callable[[int, Store], object]) -> list[object]:

@@ -13,8 +13,8 @@ import pytest
 
 from reknit.core.events import RingBroken
 from reknit.worker.transport import ordered_fold
-from support.over_gloo import Backend
-from support.rings import SHAPE, PretendWorker, Rings, wait_until
+from support.ring.rings import SHAPE, PretendWorker, Rings, wait_until
+from support.scripts.over_gloo import Backend
 
 SLOTS, TOTAL = 8, 12
 

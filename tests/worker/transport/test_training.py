@@ -18,7 +18,7 @@ from reknit.core.events import RingRecovered
 from reknit.core.settings.child_process_env import Endpoint
 from support.crews import Crew, alone
 
-CALM, SCRIPT = "support.cases:train", "support.over_gloo:train"
+CALM, SCRIPT = "support.cases:train", "support.scripts.over_gloo:train"
 
 
 @pytest.fixture(scope="module")

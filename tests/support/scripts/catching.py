@@ -1,0 +1,39 @@
+"""A script that catches errors in its micro-batches, and goes on with the next one."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from support.scripts.passes import ROWS, net
+
+STEPS = 18
+
+
+def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
+    """Train; the weights' sum. Sample 5 fails everywhere, step 4 once on w0, step 8 always on w1."""
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ring.track(model=model, optimizer=optimizer)
+    short = True
+    for step in ring.steps(ROWS, micro_batch=8, slots=4, epochs=6, seed=0):
+        for number, (x, y) in enumerate(step):
+            gate.pass_by(step.index, number)
+            time.sleep(pace)
+            try:
+                if any(torch.equal(row, ROWS[5][0]) for row in x):
+                    raise ValueError("sample 5 is damaged")
+                if step.index == 4 and ring.id == "w0" and short:
+                    short = False
+                    raise RuntimeError("out of memory")
+                if step.index == 8 and ring.id == "w1":
+                    raise MemoryError("no memory here")
+                step.backward(F.cross_entropy(model(x), y))
+            except (RuntimeError, ValueError, MemoryError):
+                continue
+        optimizer.step()
+    return [float(p.double().sum()).hex() for p in nn.ModuleList([model]).parameters()]

@@ -1,0 +1,45 @@
+"""A script whose workers leave its loop where the test says, and tell how it ended for them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+import xxhash
+from torch.utils.data import TensorDataset
+
+import reknit
+from support.crews import Gate
+
+
+def digest(model: torch.nn.Module) -> str:
+    """Of all parameters and buffers."""
+    return xxhash.xxh3_64_hexdigest(b"".join(t.numpy().tobytes() for t in model.state_dict().values()))
+
+
+def train(_gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs: int = 4, **_other: Any) -> Any:
+    """Train 5 steps an epoch; who is in `leaves` breaks out of the loop after that step.
+
+    Returns:
+        (step, digest of the model, whether it is the lead); the step is -1 where the code behind the loop was not run.
+    """
+    torch.manual_seed(0)
+    data = TensorDataset(torch.randn(40, 4), torch.randn(40, 1))
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    try:
+        with reknit.join() as ring:
+            ring.track(model=model, optimizer=optimizer)
+            for step in ring.steps(data, micro_batch=2, slots=4, epochs=epochs, seed=1):
+                for x, y in step:
+                    step.backward(F.mse_loss(model(x), y))
+                optimizer.step()
+                time.sleep(pause)
+                if step.index == leaves.get(ring.id):
+                    break
+            return step.index, digest(model), ring.lead
+    except SystemExit:
+        return -1, digest(model), ring.lead

@@ -1,0 +1,56 @@
+"""A job of two workers for a monitor to watch: what its log says, and heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+from reknit.core.bus.bus import Bus
+from reknit.core.events import JobSubmitted, Terms, WorkerPulse, WorkerStuck
+from support.services.history import member, registered, world
+
+TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
+STUCK = WorkerStuck(worker="b", incarnation=1, node="n", state="T stopped")
+RUNS = WorkerStuck(worker="b", incarnation=1, node="n", state="R running")
+
+
+async def begin(bus: Bus, job: str = "j", **spec: Any) -> None:
+    await bus.publish(job, JobSubmitted(run="r1", script="t.py", max_nodes=2, **spec))
+    for worker in "ab":
+        await bus.publish(job, registered(worker, TERMS))
+    await bus.publish(job, world(1, member("a"), member("b")))
+
+
+async def beat(bus: Bus, committed: int = 3, job: str = "j") -> None:
+    for worker in "ab":
+        pulse = WorkerPulse(
+            worker=worker,
+            incarnation=1,
+            generation=1,
+            step=committed,
+            committed=committed,
+            phase="reduce",
+            rate=123.0,
+            step_seconds=0.05,
+            compute_seconds=0.01,
+            slots=2,
+            loss=0.25,
+            rss=1 << 20,
+        )
+        await bus.beat(job, pulse)
+
+
+@contextlib.asynccontextmanager
+async def beating(bus: Bus) -> AsyncIterator[None]:
+    async def on() -> None:
+        while True:
+            await beat(bus)
+            await asyncio.sleep(0.25)
+
+    task = asyncio.create_task(on())
+    try:
+        yield
+    finally:
+        task.cancel()

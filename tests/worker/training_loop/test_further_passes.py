@@ -1,0 +1,93 @@
+"""Optimizers that go through a step several times come to what they come to in plain torch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from reknit.core.settings.child_process_env import Endpoint
+from reknit.worker.process import script_misuse
+from support.crews import Crew
+from support.scripts.passes import X, Y, backward, lbfgs, net
+from support.worker.loop_bodies import equal, plain, train
+
+
+@pytest.fixture(autouse=True)
+def nothing_said(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(script_misuse, "_said", set())
+
+
+def test_lbfgs_comes_to_what_it_comes_to_in_plain_torch() -> None:
+    model = net()
+    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
+    losses = []
+    for _ in range(5):
+        last = 0.0
+
+        def closure() -> torch.Tensor:
+            nonlocal last
+            optimizer.zero_grad()
+            loss = F.cross_entropy(model(X), Y)
+            loss.backward()
+            last = loss.item()
+            return loss
+
+        optimizer.step(closure)
+        losses.append(last)
+    assert [float.fromhex(loss) for loss in lbfgs(None)] == pytest.approx(losses, abs=2e-3)
+    assert losses[-1] < 0.05
+
+
+def test_further_passes_have_the_same_bits_in_a_crew_whoever_dies(endpoint: Endpoint, tmp_path: Path) -> None:
+    expected = lbfgs(None)
+    with Crew(endpoint, tmp_path, "support.scripts.passes:lbfgs", joins=False) as crew:
+        crew.start("w0", "w1", "w2", hold={"w2": (2, 0)})
+        crew.world("w0", "w1", "w2")
+        crew.held("w2")
+        crew.kill("w2")
+        crew.world("w0", "w1")
+        assert crew.finish("w0", "w1") == {"w0": expected, "w1": expected}
+
+
+def test_the_gradient_of_a_further_pass_is_taken_with_the_weights_of_then() -> None:
+    """As SAM does: a step up, the gradient there, back, and a step with it."""
+
+    def sharp(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        for batch in step:
+            backward(step, model, batch)
+        assert step.loss == pytest.approx(F.cross_entropy(model(X), Y).item())
+        up = [0.05 * p.grad for p in model.parameters() if p.grad is not None]
+        with torch.no_grad():
+            for p, u in zip(model.parameters(), up, strict=True):
+                p.add_(u)
+        for batch in step:
+            backward(step, model, batch)
+        loss = F.cross_entropy(model(X), Y)
+        assert step.loss == pytest.approx(loss.item())
+        for p, g in zip(model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True):
+            torch.testing.assert_close(p.grad, g)
+        with torch.no_grad():
+            for p, u in zip(model.parameters(), up, strict=True):
+                p.sub_(u)
+        optimizer.step()
+
+    train(sharp, micro_batch=24)
+
+
+def test_a_pass_that_only_looks_leaves_the_gradient_in_place() -> None:
+    def looks(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        for batch in step:
+            backward(step, model, batch)
+        loss = step.loss
+        assert sum(len(x) for x, _ in step) == 32
+        assert step.loss == loss
+        for _ in step:
+            break
+        optimizer.step()
+
+    assert equal(train(looks), train(plain))
