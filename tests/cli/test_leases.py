@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -78,3 +79,10 @@ def test_it_goes_on_after_all_of_it_was_killed(place: Place) -> None:
     (out / "go").touch()
     again = place.call(*command)
     assert place.json("shards", "ls")[0]["done"] == 10, again.shown
+
+
+def test_files_that_were_read_are_kept_inside_the_home(place: Place) -> None:
+    script = place.script("s.py", "import reknit\nreknit.open(__file__).close()")
+    place.call("run", "--job", "j", str(script))
+    kept = Path(place.env["REKNIT_HOME"]).glob("data/data/*/*")
+    assert [file.read_bytes() for file in kept] == [script.read_bytes()]

@@ -70,6 +70,8 @@ def test_scale_drain_and_stop_a_job_that_runs(place: Place, training: Command) -
         if span["first"] <= use["step"] <= span["last"]
     ]
     assert {"worker": use["worker"]}.items() <= next(r for r in spans["ranges"] if use["slot"] < r["end"]).items()
+    first = place.call("ledger", "show", "--job", "t", "--sample", "5").out[1]
+    assert (use["epoch"], first.split()[0]) == (0, "1"), "people count epochs from 1, as progress lines do"
     assert "n-0 0.." in place.call("ledger", "show", "--job", "t").shown
     assert "no sample" in place.call("ledger", "show", "--job", "t", "--sample", "99999999", code=2).shown
 

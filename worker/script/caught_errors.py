@@ -44,7 +44,7 @@ class ErrorListener:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Listen no more."""
-        if self._heard:
+        if sys.gettrace() == self._call:
             sys.settrace(None)
         while self._heard:
             frame = self._heard.pop()

@@ -79,6 +79,8 @@ def _before_the_first_step(record: Record) -> tuple[Sequence[Failure], str]:
     if record.began:
         return (), ""
     burst = [f for f in record.failures if f.raised or (not f.registered and f.text.startswith("exit code"))]
+    if record.terms is None:  # nobody has asked for steps: it may be a job of leased shards
+        return burst, "the script would fail there again, so it is not tried again"
     return burst, "no step was committed before, so it is not tried again"
 
 
@@ -97,7 +99,8 @@ def _again_and_again(record: Record) -> tuple[Sequence[Failure], str]:
     burst = [f for f in record.failures if f.worker == last.worker and f.text == last.text]
     if len(burst) <= RETRIES:
         return (), ""
-    return burst, f"the same after each of {RETRIES} restarts, before the first step was committed"
+    when = "" if record.terms is None else ", before the first step was committed"
+    return burst, f"the same after each of {RETRIES} restarts{when}"
 
 
 def _again_at_once(record: Record) -> tuple[Sequence[Failure], str]:

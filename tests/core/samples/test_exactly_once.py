@@ -246,7 +246,7 @@ def test_a_hundred_thousand_steps_take_a_moment_and_little_memory() -> None:
     proof = verify(events)
     assert proof.ok
     assert proof.steps == 100_000
-    assert "epochs 0..99: 100 proved, 4000 samples each, once" in proof.text()
+    assert "epochs 1..100: 100 proved, 4000 samples each, once" in proof.text()
     assert {e.how for e in verify(events, most_counted=0).epochs} == {"order"}
 
 
@@ -323,7 +323,7 @@ def test_of_a_samplers_order_only_what_was_told_is_claimed(
 
 
 def test_two_orders_of_one_epoch_contradict_each_other() -> None:
-    assert "another order for epoch 0" in of_kind(DRAWN, 6, drew(0), drew(1), drew(0, digest=6)).text()
+    assert "another order for epoch 1" in of_kind(DRAWN, 6, drew(0), drew(1), drew(0, digest=6)).text()
 
 
 def test_samples_that_are_left_out_are_named() -> None:

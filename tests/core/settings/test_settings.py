@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -152,3 +153,8 @@ def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) ->
 def test_variables_that_nothing_reads_are_found() -> None:
     env = {"REKNIT_SLOT": "1", "REKNIT_SLOTS": "1", "REKNIT_TRACE_DIR": "x", "PATH": "x", "PET_OTHER": "x"}
     assert unknown_env(env) == [("REKNIT_SLOT", "REKNIT_SLOTS")]
+
+
+def test_what_the_pages_tell_people_to_set_for_the_monitor_is_known() -> None:
+    page = (Path(__file__).parents[3] / "docs" / "monitor.md").read_text()
+    assert unknown_env(dict.fromkeys(re.findall(r"REKNIT_[A-Z_]+[A-Z]\b", page), "")) == []

@@ -201,6 +201,7 @@ def test_a_script_that_fails_after_its_shards_fails_the_run_at_once() -> None:
     town.run(0.5)
     assert town.end is not None
     assert town.end.outcome == "failed"
+    assert "step" not in town.end.reason
 
 
 def test_a_silent_node_whose_workers_are_in_no_world_is_said_to_have_left() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import random
 import subprocess
 import sys
@@ -11,7 +12,7 @@ import pytest
 import torch
 
 from support import steered_jobs
-from support.launchers import Place
+from support.launchers import WITHOUT_TORCH, Place
 
 SCRIPTS = Path(steered_jobs.__file__).parent / "frameworks"
 
@@ -54,3 +55,15 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
             assert place.json("ledger", "verify", "--job", kind)["ok"]
         ends.append(torch.load(folder / "end"))
     steered_jobs.assert_same(*ends)
+
+
+@pytest.mark.parametrize("real", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_keras_script_is_refused_with_what_to_do_instead(place: Place, real: bool) -> None:
+    if not real:  # it is not among what the tests install
+        place.script("keras.py", "class Model:\n    def fit(self): pass\nclass Sequential(Model): pass")
+    elif importlib.util.find_spec("keras") is None:
+        pytest.skip("needs `pip install keras`")
+    place.env |= WITHOUT_TORCH | {"KERAS_BACKEND": "torch"}
+    run = place.call("run", str(place.script("s.py", "import keras\nkeras.Sequential().fit()")), code=1)
+    assert "with keras.Model.fit each worker would train a model of its own" in run.shown
+    assert "on torch a Keras model is a torch module" in run.shown

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 from reknit.core.broker.nats_server import Broker
 from reknit.core.events import WorkerFailed
 from reknit.core.settings.child_process_env import Endpoint
+from reknit.worker.script.caught_errors import ErrorListener
 from support.crews import Crew, alone, until
 from support.scripts.catching import train
 
@@ -37,3 +39,10 @@ def test_an_error_counts_only_if_all_workers_have_it(endpoint: Endpoint, tmp_pat
         assert "MemoryError: no memory here" in failed.error
         crew.world("w0", "w2")
         assert crew.finish("w0", "w2") == {"w0": right, "w2": right}
+
+
+def test_a_script_without_a_source_is_not_traced_for_ever() -> None:
+    before = sys.gettrace()
+    with ErrorListener(None):
+        pass
+    assert sys.gettrace() is before

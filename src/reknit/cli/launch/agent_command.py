@@ -31,7 +31,7 @@ def program(
             "node": node,
             "secret": order.secret,
             "host": host,
-            "data_dir": str(Path(here.data_dir or folder.home.parent / "data").expanduser().absolute()),
+            "data_dir": str(Path(here.data_dir or folder.home / "data").expanduser().absolute()),
         },
         nproc=workers_of(spec, order.spec.nproc_per_node),
         script=order.spec.script,

@@ -174,8 +174,8 @@ class Line:
         known = self.orders.setdefault(event.epoch, event)
         if known.digest != event.digest:
             self.problems.append(
-                f"record {seq}: the sampler of {event.worker} gives another order for epoch {event.epoch} than that of "
-                f"{known.worker}"
+                f"record {seq}: the sampler of {event.worker} gives another order for epoch {event.epoch + 1} than "
+                f"that of {known.worker}"
             )
 
     def _put(self, new: Span) -> bool:

@@ -195,7 +195,7 @@ def prove(line: Line | None, most_counted: int = MOST_COUNTED) -> Proof:
         elif course.order != "stream" and not course.endless:  # else nobody knows how many samples there are
             epochs = _epochs(course, line.spans, most_counted)
             repeats = [e.epoch for e in epochs if e.steps == e.of and not e.once]
-            problems += [f"epoch {epoch}: the order repeats a sample" for epoch in repeats]
+            problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
         ended, missing = _ended(line, course)
         problems += ended
     if line.before:

@@ -111,9 +111,11 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
     lines = []
     if len(whole) > 5:  # a hundred equal lines say less than one
         first, last = whole[0], whole[-1]
-        lines.append(f"epochs {first.epoch}..{last.epoch}: {len(whole)} proved, {first.samples} samples each, once")
+        lines.append(
+            f"epochs {first.epoch + 1}..{last.epoch + 1}: {len(whole)} proved, {first.samples} samples each, once"
+        )
         epochs = tuple(epoch for epoch in epochs if not epoch.once)
     for epoch in epochs:
         state = _HOW[epoch.how] if epoch.once or epoch.steps == epoch.of else "not complete"
-        lines.append(f"epoch {epoch.epoch}: {epoch.steps} of {epoch.of} steps, {epoch.samples} samples, {state}")
+        lines.append(f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} samples, {state}")
     return lines

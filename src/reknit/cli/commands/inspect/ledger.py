@@ -109,4 +109,4 @@ def _steps(line: Line) -> list[Steps]:
 
 def _cells(use: Use) -> tuple[object, ...]:
     at = ("-", "-") if use.step is None else (use.step, use.slot)
-    return use.epoch, *at, use.worker or use.missing, use.run
+    return use.epoch + 1, *at, use.worker or use.missing, use.run
