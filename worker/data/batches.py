@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import random
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -38,12 +39,18 @@ def length_of(dataset: Any, call: str = "ring.steps") -> int:
 
 def seed_all(seed: int) -> None:
     """Seed torch, numpy's global generator and `random`, so that no random number depends on who computes the slot."""
-    if torch.accelerator.current_accelerator() is None:
-        torch.default_generator.manual_seed(seed)  # a build for CPUs only: the same bits, 250 times as fast
-    else:
+    # `torch.manual_seed` formats the call stack for each kind of device that is not in use: milliseconds, in each step
+    torch.default_generator.manual_seed(seed)
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is not None and accelerator.type != "cuda":
         torch.manual_seed(seed)
+    elif torch.cuda.is_initialized() or _gpus():
+        torch.cuda.manual_seed_all(seed)
     np.random.seed(seed & 0xFFFFFFFF)
     random.seed(seed)
+
+
+_gpus = functools.cache(torch.cuda.device_count)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
