@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass
 from typing import Literal
 
@@ -42,4 +43,6 @@ def after_exit(code: int, *, registered: bool, ever_registered: bool, failures: 
     if not registered and count >= UNREGISTERED_LIMIT:
         return Restart("given_up", 0.0, count, f"{count} failures in a row, the last before it joined")
     pause = pause_after(count)
+    if code == -signal.SIGKILL and registered:  # hardly its own doing: it is enough that starts lie so far apart
+        pause = round(max(0.0, pause - seconds_alive), 1)
     return Restart("again", pause, count, "started again" + (f" in {pause:g} s" if pause else ""))

@@ -93,7 +93,9 @@ def test_pauses() -> None:
         (-9, False, False, 0, 1, "again", 0),  # a signal is no error of the script
         (-9, False, False, 3, 1, "again", 2),
         (-9, False, False, 4, 1, "given_up", 0),  # but not for ever
-        (-9, True, True, 20, 1, "again", 30),
+        (1, True, True, 20, 1, "again", 30),
+        (-9, True, True, 20, 1, "again", 29),
+        (-9, True, True, 2, 5, "again", 0),
         (-9, True, True, 20, 61, "again", 0),  # healed
         (-9, False, True, 2, 61, "again", 1),  # 61 s of loading are no proof of health
     ],
