@@ -37,7 +37,11 @@ SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 20.0}
 START = 120.0
 PATIENCE = 20.0
 """Seconds that a turn waits for a quiet machine."""
-ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(4 << 30)}
+ALLOCATOR = {
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
+    "MALLOC_TRIM_THRESHOLD_": str(4 << 30),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 """What reknit's agent sets for its workers."""
 SYSTEMS = ("reknit", "ddp", "ddp_same_allocator")
 Metered = dict[str, float]

@@ -72,6 +72,8 @@ def _prepare_environment(context: AgentContext, display: Display) -> int:
     # glibc would give large activations back to the system after each use, and fault them in again: a fifth of a step
     os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(32 << 20))
     os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(4 << 30))
+    # huge pages where the kernel gives them only on request: weights and gradients are gone through in each step
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
     display.say(context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} a worker ({threads.why})")
     return threads.number
 

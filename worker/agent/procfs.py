@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 from dataclasses import dataclass
@@ -25,20 +26,21 @@ class Entry:
     state: str  # kernel's state letter
 
 
+def pids() -> set[int]:
+    """Return those of all processes of the machine."""
+    return {int(name) for name in os.listdir(_PROC) if name.isdecimal()}  # noqa: PTH208  # names only, hundreds
+
+
 def table() -> dict[int, Entry]:
     """Return all processes of the machine, by pid."""
-    rows: dict[int, Entry] = {}
-    for name in os.listdir(_PROC):  # noqa: PTH208  # names only, hundreds of them
-        if name.isdecimal() and (row := entry(int(name))) is not None:
-            rows[int(name)] = row
-    return rows
+    return {pid: row for pid in sorted(pids()) if (row := entry(pid)) is not None}
 
 
 def entry(pid: int) -> Entry | None:
     """Return one process's row, None if it is gone."""
-    text = _read(_PROC / str(pid) / "stat")
+    text = _read(f"{_PROC}/{pid}/stat")
     # the name in brackets may hold anything, brackets too
-    fields = text[text.rfind(")") + 2 :].split()
+    fields = text[text.rfind(")") + 2 :].split(maxsplit=20)
     if len(fields) < 20:
         return None
     return Entry(parent=int(fields[1]), session=int(fields[3]), started=int(fields[19]), state=fields[0])
@@ -105,8 +107,9 @@ def _counter(file: Path, key: str) -> int:
     return 0
 
 
-def _read(file: Path) -> str:
+def _read(file: Path | str) -> str:
     try:
-        return file.read_text(errors="replace")
+        with io.FileIO(file) as raw:  # a third of the time of `read_text`: all processes are read after each death
+            return raw.readall().decode(errors="replace")
     except OSError:  # the process is gone, or the kernel has no such file: both are answers
         return ""

@@ -30,6 +30,8 @@ from .finite_check import weights_are_finite
 
 SHARE = 0.01
 """Part of the training's time that copying may take: the next copy waits for as long as that needs."""
+_ASK_AGAIN = 0.1
+"""Seconds after which it is seen again whether another worker of the node still takes the copies."""
 _log = log.get("checkpoint")
 
 
@@ -137,6 +139,7 @@ class MemorySnapshots:
         """True if this worker is the one that copies, and the memory was touched; that takes a while the first time."""
         if self._preparing is None:
             if not self._files[0].lock(fcntl.LOCK_EX):
+                self._due = time.monotonic() + _ASK_AGAIN
                 return False
             size = self._snapshotter.measure()
             self._preparing = threading.Thread(target=self._prepare, args=(size,), name="snapshot-memory", daemon=True)

@@ -122,6 +122,7 @@ class Batches:
         self.scripts: list[tuple[str, Any]] = []  # generators that the script keeps for itself, seeded likewise
         # slots of a step that this worker will have, as far as is known
         self.owned: Callable[[int], Sequence[int]] = lambda _step: ()
+        self.seeded = 0  # what `seed_all` was given last
         self.first_order = 0  # digest of the first epoch's order, if a sampler draws it
 
     def close(self) -> None:
@@ -220,5 +221,6 @@ class Batches:
 
     def seed_all(self, seed: int) -> None:
         """As `seed`, and those that the script keeps in its variables."""
+        self.seeded = seed
         self.seed(seed)
         script_random_generators.seed_each(self.scripts, seed)

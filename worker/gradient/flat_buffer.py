@@ -47,6 +47,7 @@ class _Views:
     others: list[torch.Tensor]
     counts: npt.NDArray[np.float32]
     said: npt.NDArray[np.float64]  # samples that took part, loss x samples, samples
+    means: Sequence[torch.Tensor] = ()  # see `Flat._means`; made when it first holds a result
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -284,7 +285,8 @@ class Flat:
                 target = torch.view_as_real(grad) if grad.is_complex() else grad
                 target.copy_(source, non_blocking=bool(self._gpus))
             parameter.grad = grad
-        self.buffers.apply(self._means(views), views.buffers, counts[len(self._parameters) :], used)
+        views.means = views.means or self._means(views)
+        self.buffers.apply(views.means, views.buffers, counts[len(self._parameters) :], used)
         if self.buffers.version != self._buffers_version:
             self._lay_out(self._trained)
         return _summary(said)

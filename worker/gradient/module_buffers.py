@@ -71,7 +71,15 @@ class Held:
     def now(self) -> torch.Tensor | None:
         """The live one; forward may have assigned a new tensor to the name."""
         tensor = self.module._buffers.get(self.attribute)
-        return None if tensor is None else tensor.detach()
+        return tensor.detach() if tensor is not None and (tensor.requires_grad or tensor.is_inference()) else tensor
+
+    def restore(self) -> None:
+        """Put the committed value back."""
+        now, then = self.now, self.committed
+        if now is not None and then is not None and now.dtype is then.dtype and now.is_same_size(then):
+            now.copy_(then)
+        elif not self.transient:
+            self.module._buffers[self.attribute] = None if then is None else then.clone()
 
     def view(self, cells: list[torch.Tensor]) -> list[torch.Tensor]:
         """Give its flat cells the shapes that they are used in."""
@@ -198,11 +206,7 @@ class Buffers:
     def restore(self) -> None:
         """Put the committed ones back, as every slot must start from the same."""
         for held in self.held:
-            now, then = held.now, held.committed
-            if now is not None and then is not None and _form(now) == _form(then):
-                now.copy_(then)
-            elif not held.transient:
-                held.module._buffers[held.attribute] = None if then is None else then.clone()
+            held.restore()
 
     # ------------------------------------------------------------------------------------------ what a slot leaves
 
@@ -270,8 +274,9 @@ class Buffers:
             counts: for each buffer, the sum of what `write` returned.
             used: slots of the step.
         """
-        self.restore()
         for held, mean, cells, count in zip(self.held, means, views, counts, strict=True):
+            if not 0 < count < CHANGED_FORM:
+                held.restore()
             if count >= CHANGED_FORM:
                 self._tracked.caches.add(held.name)
             elif count:  # one that no slot changed keeps its bits: V equal values need not average to themselves

@@ -12,10 +12,10 @@ roll calls must not rest on TCP's checksum. Results of any size are compared by 
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import struct
 
+import msgspec
 import xxhash
 
 from reknit.core.errors import WireError
@@ -29,7 +29,7 @@ PIECE = 256 << 10
 """Bytes of a piece: large enough for the system calls, small enough to stay in the cache while it is summed."""
 LARGE_PIECE = 512 << 10
 """Bytes of a piece of a flat buffer of at least `LARGE` bytes: there are more than enough of them for all links."""
-LARGE = 64 << 20
+LARGE = 16 << 20
 
 
 class Kind(enum.IntEnum):
@@ -49,8 +49,7 @@ class Kind(enum.IntEnum):
     """The sender has finished the run and knows that everybody has the last result."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Header:
+class Header(msgspec.Struct, frozen=True):
     """Decoded frame header."""
 
     kind: Kind

@@ -84,6 +84,7 @@ class Link:
         self._incoming = incoming
         self._in_lane = False
         self._check = 0
+        self._kept = b""
         self._queue: collections.deque[_Frame] = collections.deque()
         self._cv = threading.Condition()
         self._sender: threading.Thread | None = None
@@ -109,6 +110,11 @@ class Link:
             return self._issue(_Frame([header], view))
         return self._issue(_Frame([header, view] if view.nbytes else [header]))
 
+    def send_with_next(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview) -> None:
+        """Keep a copy of a small frame until the next one is sent: one packet, and the peer wakes up once."""
+        header = Header(kind, self.generation, step, piece, coverage, payload.nbytes, check=frames.check_of(payload))
+        self._kept += header.pack() + payload
+
     def reserve(self, size: int) -> Buffer | None:
         """Give a place in the lane for the next payload, to be written now and sent by `send_reserved`.
 
@@ -127,6 +133,9 @@ class Link:
         return self._issue(_Frame([header]))
 
     def _issue(self, frame: _Frame) -> int:
+        if self._kept:
+            frame.parts.insert(0, memoryview(self._kept))
+            self._kept = b""
         self.issued += 1
         frame.ticket = self.issued
         with self._cv:

@@ -6,6 +6,7 @@ The fold is the whole of promise P2: for every element, `((g0 + g1) + g2) + ...`
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Sequence
 from typing import Literal
@@ -63,12 +64,7 @@ class Shape:
 
     def pieces(self, size: int = 0) -> tuple[Piece, ...]:
         """Cut into pieces of at most `size` bytes (a multiple of 8; 0: as suits the buffer), never across a section."""
-        size = size or (PIECE if self.nbytes < LARGE else LARGE_PIECE)
-        return tuple(
-            Piece(s.dtype, at, min(at + size, s.end), max(0, min(size, s.start + s.gradients - at)))
-            for s in self.sections
-            for at in range(s.start, s.end, size)
-        )
+        return _cut(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
 
     def fits(self, other: Shape) -> bool:
         """True if buffers of both hold the same things in the same places."""
@@ -99,6 +95,15 @@ class Shape:
             return np.frombuffer(anonymous(self.nbytes), np.uint8)[: self.nbytes]
         except OSError as error:
             raise MemoryError(f"no room for a buffer of {self.nbytes} bytes: {error.strerror}") from error
+
+
+@functools.lru_cache(maxsize=4)
+def _cut(sections: tuple[Section, ...], size: int) -> tuple[Piece, ...]:
+    return tuple(
+        Piece(s.dtype, at, min(at + size, s.end), max(0, min(size, s.start + s.gradients - at)))
+        for s in sections
+        for at in range(s.start, s.end, size)
+    )
 
 
 def fold(start: Buffer, slots: Sequence[Buffer], piece: Piece, out: Buffer) -> None:

@@ -22,6 +22,7 @@ from typing import Protocol
 
 import numpy as np
 import xxhash
+from msgspec.structs import replace
 
 from reknit.core.errors import WireError
 from reknit.worker.links.frames import Header, Kind
@@ -38,6 +39,8 @@ from .step_agreement import Settled, Wishes
 
 WINDOW = 8
 """Pieces waiting to be sent from which on the first active rather takes in what comes back than folds more of them."""
+_TAIL = 16 << 10
+"""The ends of sections within so many last bytes leave with the control piece, which never waits for their effect."""
 _ALL = sys.maxsize
 """A piece after the last one, whatever the shape is."""
 
@@ -300,10 +303,10 @@ class Reduction:
                 raise LinkBroken("previous", reason)
             wishes = step_agreement.merge(heard, wishes)
         if where.place != where.last:
-            wishes = dataclasses.replace(wishes, sent=self._sent.intdigest())
+            wishes = replace(wishes, sent=self._sent.intdigest())
             self._send(Kind.REDUCE, number, where.before + where.own, step_agreement.encode(wishes))
         else:
-            self._settled = dataclasses.replace(self.settle(wishes), after=after)
+            self._settled = replace(self.settle(wishes), after=after)
             self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._settled))
         if where.last == 0 and self.previous is not None:  # alone: it goes all the way round
             self._heard[Kind.FINAL] = number
@@ -350,6 +353,8 @@ class Reduction:
         if self._made_in_place:
             self._made_in_place = False
             self.following.send_reserved(kind, self.step, piece, coverage, values.nbytes)
+        elif len(self.cut) - piece <= len(self.shape.sections) and self.cut[-1].end - self.cut[piece].start < _TAIL:
+            self.following.send_with_next(kind, self.step, piece, coverage, values.data)
         else:
             self.following.send(kind, self.step, piece, coverage, values.data)
 

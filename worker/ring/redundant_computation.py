@@ -72,6 +72,10 @@ class Verdict:
         return self.cause in ("", "chance")
 
 
+AGREED = Verdict()
+"""Of a step in which nothing was compared."""
+
+
 def due(step: int, began: int = 0) -> bool:
     """True if slots of this step are computed twice.
 
@@ -104,6 +108,8 @@ def weigh(tries: Iterable[Try], jury: Sequence[str]) -> Verdict:
     by_slot: dict[int, list[Try]] = collections.defaultdict(list)
     for one in tries:
         by_slot[one.slot].append(one)
+    if not by_slot:
+        return AGREED
     drawn = by_slot.pop(ORDER, [])
     orders = {one.worker: one.batch for one in drawn}
     if len(set(orders.values())) > 1:

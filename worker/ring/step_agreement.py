@@ -9,6 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+import msgspec
+
 from reknit.core import msgpack_codec
 from reknit.core.errors import WireError
 from reknit.core.events import Range
@@ -17,7 +19,7 @@ from reknit.core.samples.stream_position import LaneNote
 
 from . import redundant_computation as audit
 from .means import Sums, add, means
-from .redundant_computation import Try, Verdict
+from .redundant_computation import AGREED, Try, Verdict
 
 NEVER = 1 << 62
 """A step that no script has begun with."""
@@ -46,8 +48,7 @@ class SlotNote:
     goes_on: bool = False  # the optimizer's step takes another round of slots after this one
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Wishes:
+class Wishes(msgspec.Struct, frozen=True, omit_defaults=True):
     """What actives ask for, and tell, while a step is reduced."""
 
     plan: Plan | None = None  # newest plan heard
@@ -73,8 +74,7 @@ class Wishes:
     unwritten: bool = False  # one of them waits until a checkpoint is on disk, should too few nodes stay to go on
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Settled:
+class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     """What holds for everybody from the next step on."""
 
     owners: tuple[Range, ...]  # slots of the next step, contiguous in ring order; empty only with `stop`
@@ -86,7 +86,7 @@ class Settled:
     chain: int = 0
     weights: int = 0
     switch: int = 0  # the ring is left for that of this generation after this step; 0: it goes on
-    metrics: Mapping[str, float] = dataclasses.field(default_factory=dict)  # global means of what the slots' notes tell
+    metrics: Mapping[str, float] = {}  # global means of what the slots' notes tell
     # (slot, sample ids) of slots whose gradient or loss was not finite.
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
     after: int = 0  # result chain after this step, as the last active has it: who got another result was sent it wrong
@@ -94,7 +94,7 @@ class Settled:
     rehearse: bool = False  # somebody learns: in the next step one slot's gradient is proved
     proof: tuple[int, ...] = ()  # (slot, digest of its gradient), or empty
     # what came of slots that several workers computed. If it does not commit, nothing else here counts.
-    audit: Verdict = dataclasses.field(default_factory=Verdict)
+    audit: Verdict = AGREED
     # as in the wishes; if there are any, nothing is committed: `owners` are those of the same step.
     away: frozenset[str] = frozenset()
     over: bool = False  # the run ends with the state before this step
@@ -170,7 +170,7 @@ def settle(
     elif not staying or (
         wishes.unwritten and not wishes.stopping and short([w for w in ring if w not in wishes.leaving])
     ):
-        wishes = dataclasses.replace(wishes, leaving=frozenset())
+        wishes = msgspec.structs.replace(wishes, leaving=frozenset())
     elif len(staying) < len(busy) or not set(staying) <= set(busy):
         ranges = micro_batch_assignment.split(slots, staying)
     metrics = add(note.metrics for note in wishes.notes)

@@ -9,6 +9,8 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+import msgspec
+
 from reknit.core.errors import WireError
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.state.large_buffers import Buffer
@@ -53,4 +55,4 @@ def with_culprits(
         if not pieces.finite(buffer, cut):
             note = notes.get(slot) or SlotNote(slot)
             notes[slot] = dataclasses.replace(note, nonfinite=samples(slot))
-    return dataclasses.replace(wishes, notes=tuple(notes[slot] for slot in sorted(notes)))
+    return msgspec.structs.replace(wishes, notes=tuple(notes[slot] for slot in sorted(notes)))

@@ -31,6 +31,7 @@ Named = tuple[str, torch.Tensor]
 _Known = tuple[torch.Tensor, int, memoryview]
 """A parameter, where it lay, and its bytes there."""
 
+_AS_THEY_ARE = frozenset({torch.float32, torch.int64, torch.bool})
 SPOTS = 8
 _SPOT = 64
 """Bytes that are looked at in each."""
@@ -256,6 +257,8 @@ class Watch:
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:
+    if tensor.dtype in _AS_THEY_ARE and tensor.is_contiguous() and tensor.numel():
+        return tensor.numpy(force=True).data  # a fifth of the time, for each buffer in each step
     return _flat(tensor).numpy().data
 
 

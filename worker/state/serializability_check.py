@@ -20,7 +20,7 @@ from reknit.formats.non_tensor_codec import Encoder, check_tensor
 from .tracked import Stateful, Tracked
 
 SHARE = 0.002
-"""Part of the time that looking may take, an object: a small one is looked at each step, a large one now and then."""
+"""Part of the time that looking may take, for all objects: a small one is looked at often, a large one seldom."""
 
 
 _SO = "so from here on no checkpoint is written, and no worker can join or be replaced"
@@ -93,7 +93,7 @@ class Inspection:
             began = self._clock()
             why = why_not(name, other)
             ended = self._clock()
-            self._due[name] = ended + (ended - began) / SHARE
+            self._due[name] = ended + (ended - began) * len(self._tracked.others) / SHARE
             if why and name not in self.found:
                 self._say(f"{why}, {_SO}")
             if why:

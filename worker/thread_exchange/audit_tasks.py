@@ -112,7 +112,8 @@ class Auditing:
         self.tries()
         if self.contested >= 0:  # also where nothing is audited: somebody has left a slot out
             return {self.contested: redundant_computation.TRIES} if shared.own_slots() else {}
-        if not self.on or shared.step >= shared.total or not self.affordable(shared.step):
+        due = self.on and shared.step < shared.total and redundant_computation.due(shared.step, self.began)
+        if not due or not self.affordable(shared.step):
             return {}
         needed: dict[int, int] = collections.Counter()
         for check in redundant_computation.checks(shared.step, shared.owners, shared.used(shared.step), self.began):

@@ -140,15 +140,19 @@ class Exchange(SharedState):
             self.cv.notify_all()
         self.on_stray(self.main_step or 0, wrong)
 
-    def put(self, step: int, slot: int, buffer: Buffer, note: SlotNote | None = None) -> None:
-        """Hand in a computed slot and what it has to say; one that is no longer ours, or of a past step, is dropped."""
+    def put(self, step: int, slot: int, buffer: Buffer, note: SlotNote | None = None, *, wake: bool = True) -> None:
+        """Hand in a computed slot and what it has to say; one that is no longer ours, or of a past step, is dropped.
+
+        Without `wake` the engine hears of it with the digest of the weights, which `Verify` asks for after the last.
+        """
         with self.cv:
             self.computing.discard(slot)
             if step == self.step and slot in self.own_slots() and not self.learning:
                 self.computed[slot] = buffer
                 if note is not None:
                     self.notes[slot] = note
-                self.cv.notify_all()
+                if wake or not self.weights.verify:
+                    self.cv.notify_all()
             else:
                 self.pool.give(buffer)
 

@@ -33,6 +33,8 @@ from reknit.worker.thread_exchange.thread_exchange import Exchange
 from .micro_batch_report import Said
 from .step_api import Step
 
+_LARGE = 8 << 20
+"""Bytes of a slot that is reduced while the weights are digested; with fewer, two threads only fight for the GIL."""
 _SCRIPT = (
     "Its machine is all right: the script keeps something that steers the training and is not tracked, so a worker "
     "that comes later does not have it{}. Give it to ring.track, or compute it from step.index"
@@ -129,7 +131,7 @@ class Slots:
         ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
         goes_on = not ends and self._accumulation.goes_on(number)
         note = SlotNote(slot, metrics, bad, proof, self._batches.note(number, slot), said.attached, goes_on)
-        self._shared.put(number, slot, buffer, note if note != SlotNote(slot) else None)
+        self._shared.put(number, slot, buffer, note if note != SlotNote(slot) else None, wake=buffer.nbytes > _LARGE)
         self._arrivals.handed_in()
         self.slot, self.samples = -1, ()
         return digest

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
-
+import msgspec
 import pytest
 
 from reknit.core.samples.micro_batch_assignment import covers, split
@@ -67,6 +66,6 @@ def test_who_ends_the_run(wishes: list[Wishes], over: bool) -> None:
 
 
 def test_while_nobody_leaves_it_is_the_usual_decision() -> None:
-    wishes = dataclasses.replace(say("a", 0, away=False), checkpoint="r-1")
+    wishes = msgspec.structs.replace(say("a", 0, away=False), checkpoint="r-1")
     usual = step_agreement.settle(wishes, split(8, RING), 8, generation=1, ring=RING, current=RING)
     assert settled(wishes) == usual

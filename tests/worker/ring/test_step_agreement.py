@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import random
 
+import msgspec
 import pytest
 
 from reknit.core import msgpack_codec
@@ -102,7 +102,7 @@ def test_a_job_that_is_to_stop_does_not_go_on_with_its_spares() -> None:
     stopping = step_agreement.merge(leaving, Wishes(stopping=True))
     stops = step_agreement.settle(stopping, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), "last")
-    one = dataclasses.replace(stopping, leaving=frozenset({"w0"}))
+    one = msgspec.structs.replace(stopping, leaving=frozenset({"w0"}))
     not_yet = step_agreement.settle(one, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (not_yet.stop, not_yet.checkpoint) == (False, ""), "it waits for the last step"
 
@@ -119,9 +119,9 @@ def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None
 
     waits = settled(both)
     assert (waits.stop, waits.owners, waits.leaving) == (False, OWNERS[:2], frozenset())
-    asked = settled(dataclasses.replace(both, checkpoint="last"))
+    asked = settled(msgspec.structs.replace(both, checkpoint="last"))
     assert (asked.stop, asked.owners, asked.checkpoint) == (True, (), "last")
-    assert settled(dataclasses.replace(both, unsaved=False)).stop, "nobody waits for ever"
+    assert settled(msgspec.structs.replace(both, unsaved=False)).stop, "nobody waits for ever"
     one = settled(Wishes(leaving=frozenset({"w0"}), unsaved=True))
     assert (one.leaving, [r.worker for r in one.owners]) == (frozenset({"w0"}), ["w1"]), "whoever is not the last goes"
 
@@ -167,5 +167,5 @@ def test_in_the_middle_of_an_optimizers_step_nothing_is_saved_and_nobody_stops()
     assert settled.leaving == frozenset()
     one = settle(step_agreement.merge(Wishes(leaving=frozenset({"w1"}), checkpoint="c"), inner))
     assert (one.leaving, one.checkpoint) == ({"w1"}, "")
-    last = settle(dataclasses.replace(all_leave, notes=(SlotNote(3),)))
+    last = settle(msgspec.structs.replace(all_leave, notes=(SlotNote(3),)))
     assert (last.goes_on, last.stop, last.checkpoint) == (False, True, "last")

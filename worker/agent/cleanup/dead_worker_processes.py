@@ -23,11 +23,15 @@ class Remains:
 
     def __init__(self) -> None:
         self._kin = Kin(_marked)
+        self._observed: object = None
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}
 
     def observe(self, workers: Mapping[str, int], guard: int) -> None:
         """Note who descends from the living workers (id -> pid)."""
-        self._kin.observe(procfs.table(), workers, guard)
+        now = procfs.pids(), dict(workers), guard
+        if now != self._observed:  # a process gets another parent only when one ends
+            self._observed = now
+            self._kin.observe(procfs.table(), workers, guard)
 
     def begin(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> None:
         """Kill what a worker left behind, and go on until nothing is left."""

@@ -82,7 +82,7 @@ class LoaderFetch:
                 "persistent_workers": True,
                 "timeout": loader.timeout,
                 # a stream is prepared lane by lane
-                "worker_init_fn": _Init(
+                "worker_init_fn": ProcessInit(
                     os.getpid(), loader.dataset, None if home is not None else loader.worker_init_fn
                 ),
                 "multiprocessing_context": loader.multiprocessing_context,
@@ -208,13 +208,14 @@ class _Slots(Dataset[Any]):
         return wanted.key, found.batch, found.size, found.doubt, found.about
 
 
-class _Init:
+class ProcessInit:
     """A loader process begins: it ends with the worker, and finds the script's dataset where torch puts it."""
 
     def __init__(self, worker: int, dataset: Any, own: Callable[[int], None] | None) -> None:
         self._worker, self._dataset, self._own = worker, dataset, own
 
     def __call__(self, number: int) -> None:
+        """As a loader's `worker_init_fn`."""
         if os.getppid() == self._worker:  # else a forkserver's
             die_with_parent(self._worker)
             # a platform may send it to all processes: the worker needs its micro-batches until it has left

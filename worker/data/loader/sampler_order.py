@@ -195,13 +195,14 @@ def _has_ranks(sampler: Any) -> bool:
 
 
 def _known(batches: list[Batch]) -> Drawn:
-    flat = [index for batch in batches for index in batch]
+    flat = list(itertools.chain.from_iterable(batches))
     sizes = np.fromiter(map(len, batches), np.int64, len(batches)).tobytes()
     with suppress(ValueError, TypeError, OverflowError):  # samples with names, or (sample, size) pairs
         ids = np.array(flat)
         if ids.ndim == 1 and ids.dtype.kind in "iu":
             ids = ids.astype(np.int64)
-            return Drawn(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), len(np.unique(ids)))
+            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` takes ten times as long
+            return Drawn(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct)
     digest = content_digest.digest(flat)
     try:
         distinct = len(set(flat))

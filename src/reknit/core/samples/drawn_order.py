@@ -50,7 +50,7 @@ def of_ranks(
     found: list[Batch] = []
     for begin in range(0, each - each % size if drop_last else each, size):
         places = range(begin, min(begin + size, each))
-        step = [[indices[i * ranks + rank] for i in places if i * ranks + rank < real] for rank in range(ranks)]
+        step = [list(indices[begin * ranks + rank : min(places.stop * ranks, real) : ranks]) for rank in range(ranks)]
         held = [batch for batch in step if batch]
         found += _none_alone(held) if len(places) > 1 else held
     return found
