@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
+import re
 from types import ModuleType
 from typing import Any
 
 import wrapt
 
 from reknit.core.errors import UsageError
+from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import script_misuse
 from reknit.worker.session import current_session
 from reknit.worker.torchrun_script.recognise import sources
@@ -24,6 +27,8 @@ _SERVED = (
     ("lightning.pytorch.trainer.trainer", "fit", "reknit.lightning", "Trainer"),
 )
 """Module of a `Trainer`, its method that trains; module and name of the class that does so in a ring."""
+_MAKES_TRAINER = re.compile(rb"Trainer\b|LightningCLI")
+_VISIBLE = "CUDA_VISIBLE_DEVICES"
 _OWN_LOOP = "write the loop with the ring's steps (docs/script.md), or start the script with `reknit run --restart`"
 _REFUSED = (
     ("pytorch_lightning", "Trainer.fit", "import lightning.pytorch as pl: the same under its newer name"),
@@ -41,14 +46,33 @@ def serve(script: str, module: bool = False) -> None:
         script: its path, or its name if it is a `module`.
         module: see `script`.
     """
+    read = list(sources(script, module))
+    packages = {name.partition(".")[0] for _, names in read for name in names}
+    texts = b"".join(text for text, _ in read)
+    if packages & {"transformers", "trl", "lightning"} and _MAKES_TRAINER.search(texts) and b"cuda:" not in texts:
+        _take_one_gpu()
     for theirs, method, home, name in _SERVED:
         wrapt.register_post_import_hook(functools.partial(_take_over, method, home, name), theirs)
     for theirs, path, hint in _REFUSED:
         wrapt.register_post_import_hook(functools.partial(_refuse, path, hint), theirs)
-    if not any(name.partition(".")[0] == "reknit" for _, names in sources(script, module) for name in names):
+    if "reknit" not in packages:
         wrapt.register_post_import_hook(
             lambda found: found.register_optimizer_step_post_hook(_say_if_alone), "torch.optim.optimizer"
         )
+
+
+def own_gpu(worker: str, visible: str, count: int) -> str:
+    """Which of `count` GPUs is a worker's, as `CUDA_VISIBLE_DEVICES` names it; that says `visible` so far."""
+    number = int(worker.rpartition("-")[2]) % count
+    return visible.split(",")[number].strip() if visible else str(number)
+
+
+def _take_one_gpu() -> None:
+    """A Trainer takes the first GPU that it sees, or all; so each of a node's workers sees only its own."""
+    context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
+    count = importlib.import_module("torch").cuda.device_count()  # asks NVML: CUDA has not begun afterwards
+    if context is not None and count > 1:
+        os.environ[_VISIBLE] = own_gpu(context.worker, os.environ.get(_VISIBLE, ""), count)
 
 
 def _in_session() -> bool:

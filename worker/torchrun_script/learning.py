@@ -25,7 +25,7 @@ from .collectives.process_group import Given
 from .distributed_model import SteeredModel
 from .loops.loop_steering import Around, Loops
 from .script_made_batches import DrawPlace
-from .script_state import script_variables
+from .script_state import iterator_counters, script_variables
 
 _Key = tuple[str, int]
 _Buffer = tuple[torch.nn.Module, str, torch.Tensor, torch.Tensor]
@@ -269,7 +269,8 @@ class Learning:
             if held.get(name) is not buffer or not torch.equal(buffer, value):
                 with torch.no_grad():
                     held[name] = buffer.copy_(value)
-        script_variables.put_back(self._kept[at.place.id])
+        with iterator_counters.spared(at.loop):
+            script_variables.put_back(self._kept[at.place.id])
         given: dict[int, tuple[Any, Any]] = {}
         for call in self._calls:
             count, item = call.items.get(_key(at), (0, None))

@@ -7,14 +7,13 @@ have, which the gradients that were computed did not know.
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
-import numpy as np
 import torch
 
 from reknit.core import msgpack_codec
 from reknit.core.errors import UsageError
+from reknit.worker.data.batches import seed_all
 from reknit.worker.state.tracked import Place, Tracked
 from reknit.worker.training_loop.step_api import Step
 
@@ -43,20 +42,20 @@ class RoundAgain:
         self._outputs.collectives = lambda: self.collectives.met
         self._asks = asks
         self._ready = False  # all is there that the round began with
-        self._random: list[Any] = []
+        self._seed = 0
         self._loss = torch.zeros(())
         self._before: _Buffers = []
         self._after: _Buffers = []
         self._replays = ""  # place of the first collective of the round that is gone through again
 
-    def begin(self, step: Step, tracked: Tracked) -> None:
-        """The script begins with a slot, or with a round that leaves no trace."""
+    def begin(self, step: Step, tracked: Tracked, seed: int) -> None:
+        """The script begins with a slot, whose random numbers have this seed, or with a round that leaves no trace."""
         self._replays = ""
         self._outputs.begin(keep=self._asks and not step.complete)
         self.collectives.begin(_brought(step) if step.complete else None)
         if not step.complete:
             self._ready = self._asks
-            self._random = _random(self._asks)
+            self._seed = seed
             self._before = _buffers(tracked) if self._asks else []
 
     def computed(self, tracked: Tracked, loss: torch.Tensor) -> list[Any]:
@@ -75,7 +74,7 @@ class RoundAgain:
         self._asks, self._replays = True, self.collectives.first
         self.collectives.begin(_brought(step))
         self._outputs.repeat()
-        _draw_again(self._random)
+        seed_all(self._seed)
         with torch.no_grad():
             for place, value in self._before:
                 tensor = _now(place)
@@ -137,24 +136,3 @@ def _same(one: torch.Tensor, other: torch.Tensor) -> bool:
 
 def _now(place: Place) -> torch.Tensor | None:
     return place.module._buffers.get(place.attribute)  # noqa: SLF001 - forward may have assigned another
-
-
-def _random(devices: bool) -> list[Any]:
-    accelerator = torch.accelerator.current_accelerator() if devices else None
-    module: Any = torch.get_device_module(accelerator) if accelerator is not None else None
-    there = module is not None and hasattr(module, "get_rng_state_all") and module.is_initialized()
-    return [
-        torch.get_rng_state(),
-        np.random.get_state(),
-        random.getstate(),
-        module.get_rng_state_all() if there else [],
-    ]
-
-
-def _draw_again(states: list[Any]) -> None:
-    torch.set_rng_state(states[0])
-    np.random.set_state(states[1])
-    random.setstate(states[2])
-    if states[3]:
-        module: Any = torch.get_device_module(torch.accelerator.current_accelerator())
-        module.set_rng_state_all(states[3])

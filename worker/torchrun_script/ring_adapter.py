@@ -40,8 +40,14 @@ class RingRun:
         """What is tracked."""
         return self.session.tracked
 
+    @property
+    def seed(self) -> int:
+        """See `ring_interface.Run`."""
+        assert self._batches is not None
+        return self._batches.seeded
+
     def begin(self, objects: dict[str, Any], loader: Any, rounds: int, own: Travelling) -> Iterator[Step]:
-        """See `run_port.Run`.
+        """See `ring_interface.Run`.
 
         Raises:
             UsageError: the loader's batches are not those of one of V processes.
@@ -55,19 +61,19 @@ class RingRun:
         return self._steps
 
     def rounds_before(self, step: int) -> int:
-        """See `run_port.Run`."""
+        """See `ring_interface.Run`."""
         assert self._batches is not None
         return step % self._batches.course.steps_an_epoch * self._rounds
 
     def rounds_in(self, step: int) -> int:
-        """See `run_port.Run`."""
+        """See `ring_interface.Run`."""
         assert self._batches is not None
         if self._rounds == 1:
             return 1
         return len(cut(len(self._batches.samples(step, 0)), self._batch, self._rounds))
 
     def rounds_of(self, slot: Any) -> list[Any]:
-        """See `run_port.Run`."""
+        """See `ring_interface.Run`."""
         return [self._place(batch) for batch in (slot.batches if isinstance(slot, Slot) else [slot])]
 
     def zero(self) -> str:

@@ -22,6 +22,10 @@ class Run(Protocol):
     def tracked(self) -> Tracked:
         """What is tracked."""
 
+    @property
+    def seed(self) -> int:
+        """Of the random numbers of the slot that was given last: they are seeded after its batches were fetched."""
+
     def begin(self, objects: dict[str, Any], loader: Any, rounds: int, own: Travelling) -> Iterator[Step]:
         """Track these objects, and give the steps.
 

@@ -91,7 +91,7 @@ class RingSteps:
         return None if slot is None else self._run.rounds_of(slot)
 
     def _begin_slot(self, step: Step, batches: list[Any]) -> None:
-        self._again.begin(step, self._run.tracked)
+        self._again.begin(step, self._run.tracked, self._run.seed)
         self._take_up(batches)
 
     def _take_up(self, batches: list[Any]) -> None:

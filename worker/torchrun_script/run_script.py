@@ -21,11 +21,12 @@ from reknit.worker.process import packages_to_preload, script_misuse
 from . import torch_patches
 from .collectives import object_bytes, process_group
 from .collectives.call_identity import CallsInRing
+from .collectives.each_rank import Others
 from .collectives.functions_run_per_process import CollectiveScope
 from .intercepted_calls import Driver
 from .loops import steered_import
 from .loops.find_batch_creation import STEERING
-from .loops.loop_steering import Continue
+from .loops.loop_steering import Continue, Unshared
 from .ranks import Rank, Ranks
 from .ring_adapter import RingRun
 from .steering import Steering
@@ -48,6 +49,7 @@ class Processes:
         index = int(self.id.rpartition("-")[2]) if context else 0
         self.ranks = Ranks(first=index == 0, number=index % self.size, acts=self._is_zero)
         self.run: RingRun | None = None
+        self._calls: _Collectives | None = None
         self._process = os.getpid()
         self.scope = CollectiveScope()
         self.ranks.turn = lambda: self.scope.turn
@@ -57,6 +59,7 @@ class Processes:
         self.current, self.ahead = self.driver.current, self.driver.ahead
         self.stands_in, self.changes, self.function = self.ranks.stands_in, self.ranks.changes, self.scope.function
         self.zero_makes = self.driver.zero_makes
+        self.shares: Callable[..., Unshared] = Unshared
 
     def _is_zero(self) -> bool:
         started = self.run is not None and self.driver.steering is not None
@@ -65,6 +68,15 @@ class Processes:
     def rank(self, _number: int, _name: str) -> Rank:
         """`int(os.environ["RANK"])`."""
         return self.ranks.rank()
+
+    def others(self, name: str) -> Others | None:
+        """Who shares work without effects, which anybody may do for any process; None where not all come by."""
+        assert self._calls is not None
+        self._calls.me()
+        try:
+            return self._calls.others(name, effects=False)
+        except UsageError:
+            return None
 
     def _say(self, steering: Steering) -> None:
         rounds = steering.rounds
@@ -97,7 +109,8 @@ class Processes:
         if self.run is None:
             self.run = RingRun(self.size)
             self.driver.join(self.run)
-            self.scope.join(_Collectives(self, self.run))
+            self._calls = _Collectives(self, self.run)
+            self.scope.join(self._calls)
             process_group.begin(self.scope, backend or ("nccl" if torch.cuda.is_available() else "gloo"))
 
     def spawn(self, function: Callable[..., Any], args: Any = (), nprocs: int = 1, *_: Any, **__: Any) -> Any:

@@ -25,9 +25,9 @@ from .ranks import Ranks
 from .ring_interface import Run
 from .ring_steps import RingSteps
 from .script_made_batches import DrawPlace
-from .script_state import script_variables
+from .script_state import iterator_counters, script_variables
 from .script_state.leftover_gradients import LeftOver
-from .script_state.script_place import ScriptPlace, Travelling, variables_at
+from .script_state.script_place import ScriptPlace, Travelling, seek, variables_at
 from .script_state.state_objects import LooseTensors, name_all
 from .script_state.zero_variables import ZeroVariables
 from .side_effects_only_round import without_trace
@@ -72,6 +72,7 @@ class Steering:
         self._inner_id = learned.inner
         self._inner: tuple[Loop, FrameType, script_variables.Kept] | None = None  # it, and what there was when it began
         self._skipped = 0
+        self._came: tuple[bool, dict[str, Any]] | None = None  # see `ScriptPlace.begun`; the others' variables
         self._over = False
         self._feed, self._dataset = learned.feed, learned.feed.loader.dataset
         self.draws_at = learned.feed.place if isinstance(learned.feed, DrawPlace) else ""
@@ -102,7 +103,9 @@ class Steering:
         """
         self.steps.next_step()
         coming = self._own.coming
-        away = self._outermost_elsewhere(at, coming) if coming is not None else None
+        # an iterator that counts has begun already: it must begin anew, with the others' counts
+        anew = at.loop is not None and bool(at.loop.counters) and self.steps.number > 0
+        away, self._seeking = seek(self._loops.around(at.frame), coming, self.rounds.loop, anew=anew)
         if away is not None:  # what the script does on its way there changes a state that is the others' already
             captured = serialization.capture(self._run.tracked)
             memory = bytearray(captured.layout.total)
@@ -130,7 +133,7 @@ class Steering:
             self.steps.open()
         else:  # an evaluation may come before the script asks for its batches
             self.unopened = True
-        self._kept = script_variables.keep(at.frame)
+        self._kept, self._came = script_variables.keep(at.frame), None
         self._repeat(at)
 
     def _take_over(self, at: Around) -> None:
@@ -142,25 +145,15 @@ class Steering:
         if coming is not None:
             first = self._ranks.first
             self._zero.kept = {} if first else coming.zero
-            script_variables.take_over(at.frame, coming.variables | (coming.zero if first else {}))
+            variables = coming.variables | (coming.zero if first else {})
+            script_variables.take_over(at.frame, variables)
+            self._came = (coming.begun, variables) if self.rounds.drawn else None
 
-    def _outermost_elsewhere(self, at: Around, coming: ScriptPlace) -> Around | None:
-        """Sends the outermost loop that is not where the others' is there; None: all are."""
-        around = {one.place.id: one for one in self._loops.around(at.frame)}
-        for number, to in enumerate(coming.loops):
-            one = around.get(to.loop)
-            if one is None or one.loop is None:
-                raise UsageError(
-                    f"the others are in the loop at {to.loop}, and this script trains in another one before",
-                    hint=f"reknit can't follow scripts that train in several places: {USE_THE_RING}",
-                )
-            if one.place.id == self.rounds.loop:
-                continue
-            if not one.loop.position.same(to):
-                one.loop.seek = to
-                self._seeking = {inner.loop: inner for inner in coming.loops[number + 1 :]}
-                return one
-        return None
+    def _passed_over(self, frame: FrameType, *, begun: bool) -> None:
+        """The rounds that the others have behind them went through the script's iterator, which may have counted."""
+        if self._came is not None and self._came[0] == begun:
+            script_variables.take_over(frame, self._came[1])
+            self._came = None
 
     # ------------------------------------------------------------------------------------------------------- batches
 
@@ -178,6 +171,7 @@ class Steering:
         """A round of a loop begins."""
         if loop == self.rounds.loop and (self.steps.complete or self._kept is None):
             self._frame = frame
+            self._passed_over(frame, begun=True)
             self._kept = script_variables.keep(frame)
 
     def trains_with(self, place: DrawPlace, around: list[Around]) -> bool:
@@ -198,6 +192,7 @@ class Steering:
         if self._skipped:
             self._skipped -= 1
             return self.steps.spare
+        self._passed_over(at.frame, begun=False)
         if not self.steps.queue:
             if self._own.coming is not None:
                 return self._come_to(at)
@@ -229,11 +224,7 @@ class Steering:
         self.steps.open()
         assert at.loop is not None
         self._skipped = at.loop.skip = self._run.rounds_before(self.steps.number)
-        if self._skipped:
-            self._skipped -= 1
-            return self.steps.spare
-        self._pulled = self.steps.queue.popleft()
-        return self._pulled
+        return self._next_batch(self._feed, at)
 
     def _begin_step(self, at: Around, *, endless: bool) -> None:
         if not self.steps.complete:
@@ -308,7 +299,8 @@ class Steering:
             return
         self._repeat_inner(frame)
         if self._kept is not None:
-            script_variables.put_back(self._kept)
+            with iterator_counters.spared(at.loop):
+                script_variables.put_back(self._kept)
         self._repeat(at)
 
     def _tell(self) -> dict[str, Any]:
@@ -389,7 +381,8 @@ class Steering:
     def _place(self) -> ScriptPlace:
         """Where the script is."""
         loops = self._outer if self._ended else self._place_of_loops()
-        return ScriptPlace(loops, variables_at(self._kept, self._frame, self._first), self._zero.kept)
+        variables = variables_at(self._kept, self._frame, self._first)
+        return ScriptPlace(loops, variables, self._zero.kept, begun=self._kept is not None)
 
     def _place_of_loops(self) -> tuple[Position, ...]:
         around = self._loops.around(self._frame)

@@ -125,6 +125,47 @@ def evaluate(accelerator, model, loader):
     return torch.cat(losses).mean().item()
 
 
+class Noisy(Pictures):
+    def __getitem__(self, i):
+        with Path(folder, "read").open("a") as file:
+            file.write(f"{os.getpid()}\n")
+        if i == 22 and Path(folder, "die").exists():
+            Path(folder, "die").unlink()
+            Path(folder, "died").write_text(str(os.getpid()))
+            os.kill(os.getpid(), 9)
+        return {"image": self.image[i] + torch.rand(3, 8, 8), "label": self.label[i]}
+
+
+class Collecting(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.seen = []
+
+    def forward(self, images):
+        self.seen.append(len(images))
+        return images.flatten(1)[:, :4]
+
+
+def shared():
+    """The learning rate goes by an evaluation with random numbers; at the end one whose model keeps what it sees."""
+    accelerator = Accelerator(cpu=True)
+    set_seed(5)
+    model, loader, tests = network(), DataLoader(Pictures(48, 1), batch_size=4), DataLoader(Noisy(41, 2), batch_size=2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model, optimizer, loader, tests = accelerator.prepare(model, optimizer, loader, tests)
+    others, collecting = accelerator.prepare(DataLoader(Pictures(22, 2), batch_size=2)), Collecting()
+    for _ in range(epochs):
+        model.train()
+        for batch in loader:
+            accelerator.backward(torch.nn.functional.cross_entropy(model(batch["image"]), batch["label"]))
+            optimizer.step()
+            optimizer.zero_grad()
+        optimizer.param_groups[0]["lr"] = evaluate(accelerator, model, tests) / 20
+    evaluate(accelerator, collecting, others)
+    assert collecting.seen == [2] * 11
+    save(accelerator, model)
+
+
 def logged():
     """No seed, the step's mean loss."""
     accelerator = Accelerator(cpu=True)

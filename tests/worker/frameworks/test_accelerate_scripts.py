@@ -60,6 +60,20 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
     _calm_and_killed(place, kind, epochs=12, workers=3, kills=3)
 
 
+def test_workers_share_an_evaluation_and_one_dies_in_it(place: Place) -> None:
+    (place.folder / "shared-2").mkdir()
+    (place.folder / "shared-2" / "die").touch()
+    runs = [steered_jobs.start(place, "shared", epochs=4, workers=workers, script=SCRIPT) for workers in (1, 2)]
+    for run in runs:
+        assert run.wait() == 0, run.shown
+    assert not (place.folder / "shared-2" / "die").exists()
+    steered_jobs.assert_same(steered_jobs.weights(place, "shared", 1), steered_jobs.weights(place, "shared", 2))
+    # the one that died came to sample 22 without reading all before it
+    read = (place.folder / "shared-2" / "read").read_text().split()
+    died = (place.folder / "shared-2" / "died").read_text()
+    assert read.count(died) != 23
+
+
 def _calm_and_killed(place: Place, kind: str, *, epochs: int, workers: int, kills: int) -> None:
     calm = steered_jobs.start(place, kind, epochs=epochs, workers=1, script=SCRIPT)
     assert calm.wait() == 0, calm.shown

@@ -173,7 +173,7 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
             UsageError: it is something else in a training step.
         """
         if self._reading.alone:
-            return recursively_apply(lambda one: one.clone().reshape(one.shape or (1,)), tensor)
+            return recursively_apply(lambda one: one.contiguous().clone().reshape(one.shape or (1,)), tensor)
         if self.driver.in_step():
             return recursively_apply(functools.partial(self._of_step, repeat=int(self.state.num_processes)), tensor)
         return super().gather(tensor)

@@ -2,20 +2,27 @@
 
 The one over the training set gives the ring's batches. Any other is read by each worker from its beginning to its end,
 as if it were the only process: so there is nothing to gather, and no sample comes twice to fill up the last batch.
+What the model makes of the batches may be computed by all together: `shared_evaluation`.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator
+import os
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from reknit.core.errors import UsageError
+from reknit.worker.data.batches import Collate, Fetch, seed_all
+from reknit.worker.data.loader.prefetch import ProcessInit
+from reknit.worker.data.script_random_generators import Own
+from reknit.worker.evaluation.evaluation import untouched
+from reknit.worker.state.tracked import Tracked
 from reknit.worker.torchrun_script.batches.script_loader_adapter import Several, StepsLoader
 
-from .batch_order import BatchOrder, Epochs
+from .batch_order import Batch, BatchOrder, Epochs
 
 _SAME = ("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
 
@@ -25,6 +32,7 @@ class Reading:
     """What the script has read last."""
 
     alone: bool = False  # a batch of a loader that each worker reads by itself: it has seen, or will see, all of them
+    loaders: int = 0  # that it has prepared
 
 
 class _Batches:
@@ -39,6 +47,21 @@ class _Batches:
     def __next__(self) -> Any:
         self._reading.alone = False  # the loader's own batches say otherwise, below
         return next(self._batches)
+
+
+class _SeededBatches(Dataset[Any]):
+    def __init__(self, dataset: Any, collate: Collate, order: list[Batch], seed: int) -> None:
+        self._fetch, self._own = Fetch(dataset, collate), Own(dataset=dataset, collate=collate)
+        self._order, self._seed = order, seed
+
+    def __getitem__(self, number: int) -> Any:
+        seed_all(self._seed + number)
+        self._own.seed(self._seed + number)
+        return self._fetch(self._order[number]).batch
+
+
+def _same(batch: Any) -> Any:
+    return batch
 
 
 class SharedLoader(DataLoader[Any]):
@@ -74,6 +97,7 @@ class SharedLoader(DataLoader[Any]):
         self._whole = bool(getattr(theirs.batch_sampler, "drop_last", theirs.drop_last))
         self._share, self._processes = share, processes
         self._place, self._reading = place, reading
+        self.id = reading.loaders = reading.loaders + 1
         self._trains = self._read = False
 
     def __len__(self) -> int:
@@ -97,14 +121,28 @@ class SharedLoader(DataLoader[Any]):
         return _Batches(super().__iter__(), self._reading)
 
     def _get_iterator(self) -> Any:
+        self.count()
+        for batch in super()._get_iterator():
+            self._read = self._reading.alone = True
+            yield self._place(batch)
+
+    def count(self) -> int:
+        """An evaluation begins: the number of all batches. Raises UsageError: this is the loader to train with."""
         if self._trains:
             raise UsageError(
                 "the loader over the training set is read outside of the training loop",
                 hint="prepare another DataLoader over the same dataset for that",
             )
-        for batch in super()._get_iterator():
-            self._read = self._reading.alone = True
-            yield self._place(batch)
+        with untouched(Tracked()):  # the order is drawn once, which for a newcomer is in another evaluation
+            return len(self._epochs.batches(0))
+
+    def seeded(self, numbers: Sequence[int], seed: int) -> Iterator[Any]:
+        """Read some batches of an evaluation, each under random numbers of its own; the script will see all."""
+        self._read = self._reading.alone = True
+        options = self._options | {"collate_fn": _same, "num_workers": min(self.num_workers, len(numbers))}
+        options["worker_init_fn"] = ProcessInit(os.getpid(), self.dataset, self.worker_init_fn)
+        batches = _SeededBatches(self.dataset, self.collate_fn, self._epochs.batches(0), seed)
+        return map(self._place, DataLoader(batches, batch_size=None, sampler=numbers, **options))
 
     def steps_of(self, rounds: int) -> StepsLoader:
         """See `loader_of_steps.HasSteps`: this is the one to train with."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import os
 import re
@@ -49,5 +50,7 @@ def _prepare(processes: Processes) -> None:
     ours = module.RingAccelerator
     ours.driver = processes.driver
     processes.function = lambda function: function  # an evaluation has all batches: nobody is to be run for it
+    shared = importlib.import_module("reknit.worker.frameworks.accelerate.shared_evaluation")
+    processes.shares = functools.partial(shared.SharedEvaluation, processes.driver, processes.others)
     for name in ("accelerate", "accelerate.accelerator"):
         sys.modules[name].Accelerator = ours  # type: ignore[attr-defined]

@@ -69,7 +69,7 @@ def check(trainer: Any, module: LightningModule) -> None:
 
 def _found(trainer: Any, module: LightningModule) -> Iterator[tuple[str, str]]:
     if not isinstance(trainer.strategy, SingleDeviceStrategy):
-        devices = "each worker has one device: Trainer(devices=1), and CUDA_VISIBLE_DEVICES says which"
+        devices = "leave out strategy= and devices=: `reknit run --nproc-per-node 4 --slots 4` gives each worker a GPU"
         yield f"{type(trainer.strategy).__name__}", devices
     if not module.automatic_optimization:
         by_hand = (

@@ -40,8 +40,8 @@ class CallsInRing:
         self._numbers = numbered(self._session.members, self._zero(), self._size) if self._session.members else {}
         return self._numbers.get(self._session.context.worker, self._number)
 
-    def others(self, name: str) -> Others:
-        """See `Script`.
+    def others(self, name: str, *, effects: bool = True) -> Others:
+        """See `Script`, and `SharedCall`.
 
         Raises:
             UsageError: a gradient is being computed.
@@ -67,7 +67,7 @@ class CallsInRing:
         count = self._counts[name]
         self._counts[name] += 1
         me = self._numbers.get(context.worker, self._number)
-        return SharedCall(self._log, f"{place}/{name}/{count}", step, me=me, size=self._size)
+        return SharedCall(self._log, f"{place}/{name}/{count}", step, me=me, size=self._size, effects=effects)
 
     def ranks(self) -> Sequence[int]:
         """See `Workers`; before the first step it is only known that there is a process 0, or will be."""

@@ -25,7 +25,7 @@ from reknit.worker.evaluation.score_exchange import beginning
 
 from .process_group import Given
 
-_MOST_BYTES = 1 << 20
+MOST_BYTES = 1 << 20
 """Of what one process brings to one collective: what is larger, everybody computes."""
 _PATIENCE = 2.0
 """Seconds without news, at least, until the processes of others are run here too."""
@@ -122,9 +122,11 @@ class SharedCall:
         step: committed steps, -1 before the first.
         me: which process we are.
         size: how many there are.
+        effects: process 0 may write files in it, so nobody runs that one only because it is late.
     """
 
-    def __init__(self, log: ProcessLog, call: str, step: int, *, me: int, size: int) -> None:
+    def __init__(self, log: ProcessLog, call: str, step: int, *, me: int, size: int, effects: bool = True) -> None:
+        self._effects = effects
         self._log, self._call, self._step, self._me, self._size = log, call, step, me, size
         self._ours: dict[tuple[int, int], Given] = {}
         self._counts: set[tuple[int, int]] = set()  # what is ours to say: no need to hear it
@@ -187,7 +189,7 @@ class SharedCall:
         workers = self._workers()
         for rank in missing:
             if (number, rank) not in self._ours and (
-                rank in heard or runs(rank, self._me, workers, self._size, late=late)
+                rank in heard or (late and not self._effects) or runs(rank, self._me, workers, self._size, late=late)
             ):
                 return rank
         return None
@@ -222,7 +224,7 @@ def runs(rank: int, me: int, workers: Sequence[int], size: int, *, late: bool) -
 
 def _packed(number: int, rank: int, given: Given) -> GivenByRank:
     size = sum(tensor.nbytes for tensor in given.tensors)
-    there = size <= _MOST_BYTES
+    there = size <= MOST_BYTES
     return GivenByRank(
         number=number,
         rank=rank,

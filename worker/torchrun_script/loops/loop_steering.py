@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import itertools
 import sys
@@ -70,6 +71,7 @@ class Loop:
         made: that the script has made itself for them.
         stale: tells of an item just drawn whether it was made of a batch that was given only to get the one before it.
         past: what it has given; None: that is not noted.
+        draw, counters: see `iterator_counters`.
     """
 
     def __init__(self, id_: str, iterable: Iterable[Any], begins: Callable[[str, FrameType], None]) -> None:
@@ -81,21 +83,23 @@ class Loop:
         self.again: collections.deque[Any] = collections.deque()
         self.seek: Any = None  # a `Position`
         self.stale: Callable[[], bool] | None = None
+        self.draw: Callable[[Loop, Iterator[Any], bool], Any] = lambda _loop, source, _again: next(source)
+        self.counters: dict[str, Any] = {}
         self._begins = begins
         self._number: int | None = None
-        self._iterable = iterable
+        self.iterable = iterable
         if type(iterable) is enumerate:  # its numbers are those of the rounds, however often one is gone through
             rest: Any = iterable.__reduce__()
-            self._iterable, self._number = rest[1]
+            self.iterable, self._number = rest[1]
 
     def items(self) -> Iterator[Any]:
         """What the script's loop goes through."""
-        source = self._fresh(iter(self._iterable))
+        source = self._fresh(iter(self.iterable))
         while True:
             if self.seek is not None:
                 source = self._found(source, self.seek)
                 self.seek = None
-            for drawn in source:
+            for drawn in self._drawn(source):
                 self.count += 1
                 item = drawn
                 if self._number is not None:
@@ -113,13 +117,18 @@ class Loop:
                 while self.again:
                     item = self.again.popleft()
                     if item is DRAW:
-                        item = next(source)
+                        item = self.draw(self, source, True)
                         item = item if self._number is None else (self._number - 1 - len(self.again), item)
                     yield item
                 if self.seek is not None:
                     break
             else:
                 return
+
+    def _drawn(self, source: Iterator[Any]) -> Iterator[Any]:
+        with contextlib.suppress(StopIteration):
+            while True:
+                yield self.draw(self, source, False)
 
     def _fresh(self, source: Iterator[Any]) -> Iterator[Any]:
         for item in source:
@@ -137,7 +146,7 @@ class Loop:
         Raises:
             UsageError: the loop has no such item.
         """
-        whole = self._iterable
+        whole = self.iterable
         if isinstance(whole, range) and isinstance(to.value, int):  # also where the script's snapshot is newer
             self.count = to.count - 1 + to.done
             return iter(range(to.value + to.done * whole.step, whole.stop, whole.step))
@@ -284,3 +293,16 @@ def swap(item: Any, old: Any, new: Any) -> Any:
             return DRAW
         return type(item)(was if part is DRAW else part for was, part in zip(item, parts, strict=True))
     return DRAW
+
+
+class Unshared:
+    """What a loop goes through that `gathering_loops` has cut: (False, batch), or (True, what is gathered of it)."""
+
+    def __init__(self, loader: Any, *_: object) -> None:
+        self.loader = loader
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[tuple[bool, Any]]:
+        return ((False, batch) for batch in self.loader)

@@ -36,7 +36,7 @@ import re
 import sys
 from types import CodeType
 
-from . import find_batch_creation, inline_evaluation
+from . import find_batch_creation, gathering_loops, inline_evaluation
 from .find_batch_creation import STEERING
 
 _RANKS = frozenset({"RANK", "LOCAL_RANK"})
@@ -92,6 +92,8 @@ def rewrite(text: str | bytes, file: str, name: str) -> tuple[CodeType, tuple[Lo
     """
     tree = ast.parse(text, file)
     find_batch_creation.mark(tree, name)
+    gathering_loops.split(tree)
+    ast.fix_missing_locations(tree)
     inline_evaluation.put_in_functions(tree)
     rewriter = _Rewriter(name)
     ast.fix_missing_locations(rewriter.visit(tree))

@@ -12,8 +12,9 @@ from types import FrameType
 from typing import Any
 
 from reknit.core import msgpack_codec
+from reknit.core.errors import UsageError
 from reknit.worker.script.untracked_variables import OwnVariables
-from reknit.worker.torchrun_script.loops.loop_steering import Position
+from reknit.worker.torchrun_script.loops.loop_steering import Around, Position
 
 from . import script_variables
 
@@ -26,23 +27,56 @@ class ScriptPlace:
         loops: around the loop over the batches, the outermost first.
         variables: path -> coded value.
         zero: the same of what is otherwise with process 0.
+        begun: the values are those after the loop has drawn its item; else those when it asks the loader for it.
     """
 
     loops: tuple[Position, ...]
     variables: dict[str, Any]
     zero: dict[str, Any] = dataclasses.field(default_factory=dict)
+    begun: bool = False
 
 
 def pack(place: ScriptPlace) -> bytes:
     """Bytes for the way."""
     loops = [[one.loop, one.count, one.value, one.done] for one in place.loops]
-    return msgpack_codec.pack({"loops": loops, "variables": place.variables, "zero": place.zero})
+    return msgpack_codec.pack({"loops": loops, "variables": place.variables, "zero": place.zero, "begun": place.begun})
 
 
 def unpack(data: bytes) -> ScriptPlace:
     """What `pack` was given."""
     held = msgpack_codec.unpack(data)
-    return ScriptPlace(tuple(Position(*one) for one in held["loops"]), dict(held["variables"]), dict(held["zero"]))
+    loops = tuple(Position(*one) for one in held["loops"])
+    return ScriptPlace(loops, dict(held["variables"]), dict(held["zero"]), bool(held.get("begun")))
+
+
+def seek(
+    around: list[Around], coming: ScriptPlace | None, training: str, *, anew: bool
+) -> tuple[Around | None, dict[str, Position]]:
+    """Send the outermost loop that is not where the others' is there; returns it, and where those inside must go.
+
+    Args:
+        around: the script's loops.
+        coming: where the others are.
+        training: id of the loop over the batches.
+        anew: one that is there already begins its round again, if it can.
+
+    Raises:
+        UsageError: the others are in another loop.
+    """
+    here, there = {one.place.id: one for one in around}, coming.loops if coming is not None else ()
+    for number, to in enumerate(there):
+        one = here.get(to.loop)
+        if one is None or one.loop is None:
+            raise UsageError(
+                f"the others are in the loop at {to.loop}, and this script trains in another one before",
+                hint="reknit can't follow scripts that train in several places: write the loop with the ring's steps "
+                "(docs/script.md), or use `reknit run --restart`",
+            )
+        again = anew and isinstance(one.loop.iterable, range)
+        if to.loop != training and (again or not one.loop.position.same(to)):
+            one.loop.seek = to
+            return one, {inner.loop: inner for inner in there[number + 1 :]}
+    return None, {}
 
 
 class Travelling(OwnVariables):

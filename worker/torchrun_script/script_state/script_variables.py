@@ -92,6 +92,31 @@ def keep(frame: FrameType | None) -> Kept:
     return kept
 
 
+def keep_modules(kept: Kept, modules: Iterable[torch.nn.Module]) -> None:
+    """Note also what networks hold beside their parameters."""
+    for module in modules:
+        for value in (vars(module), *vars(module).values(), *module.buffers(recurse=False)):
+            if isinstance(value, _Container):
+                kept.containers.append((value, value.copy()))
+            elif isinstance(value, torch.Tensor) and value.layout is torch.strided:
+                kept.tensors.append((value, value_snapshot.version(value), value.detach().clone()))
+            elif _OBJECT[type(value)] and hasattr(value, "__dict__"):
+                inside = (vars(value), *vars(value).values())
+                kept.containers += [(one, one.copy()) for one in inside if isinstance(one, _Container)]
+
+
+def changed(kept: Kept) -> bool:
+    """True if something is not as it was kept."""
+    other = [tensor for tensor, _, copy in kept.tensors if not torch.equal(tensor, copy)]
+    torch.autograd.graph.increment_version(other)  # `put_back` goes by it, and batch norm does not count
+    for space, before, _ in kept.spaces:
+        names = space.holder.f_locals if isinstance(space.holder, FrameType) else space.names
+        if any(names.get(name, _MISSING) is not value for name, value in before.items()):
+            return True
+    same = (len(one) == was if isinstance(was, int) else _holds(one, was) for one, was in kept.containers)
+    return bool(other) or not all(same)
+
+
 def put_back(kept: Kept) -> None:
     """Make plain values what they were."""
     for container, before in kept.containers:
@@ -138,16 +163,18 @@ def _put_back_locals(frame: FrameType, before: dict[str, Any]) -> None:
 
 def marks(frame: FrameType | None, only: Container[str] | None = None) -> dict[str, object]:
     """Something for each variable, or for `only` these paths, that is equal as long as it holds the same."""
-    asked = (one for one in _variables(frame) if only is None or one.path in only)
+    asked = (one for one in variables(frame) if only is None or one.path in only)
     return {one.path: value_snapshot.mark(one.get()) for one in asked}
 
 
-def export(frame: FrameType | None, first: dict[str, object]) -> dict[str, Any]:
-    """Path -> value of what has changed since `marks` were taken."""
+def export(frame: FrameType | None, first: dict[str, object], now: dict[str, object] | None = None) -> dict[str, Any]:
+    """Path -> value of what has changed since `marks` were taken; `now` is filled with the present ones."""
     found = {}
-    for one in _variables(frame):
+    for one in variables(frame):
         value = one.get()
         mark = value_snapshot.mark(value)
+        if now is not None:
+            now[one.path] = mark
         if mark is not None and first.get(one.path, _MISSING) != mark:
             coded = value_snapshot.encode(value, one.path)
             if coded is not None:
@@ -157,18 +184,20 @@ def export(frame: FrameType | None, first: dict[str, object]) -> dict[str, Any]:
 
 def take_over(frame: FrameType | None, coming: dict[str, Any]) -> None:
     """Put values in place that another worker has exported at the same place of the script."""
-    here = {one.path: one for one in _variables(frame)}
+    here = {one.path: one for one in variables(frame)}
     for path, coded in coming.items():
         value = value_snapshot.decoded(coded)
         if path in here and value_snapshot.mark(here[path].get()) != value_snapshot.mark(value):
             value_snapshot.put(here[path], value)
 
 
-def _variables(frame: FrameType | None) -> Iterator[Variable]:
+def variables(frame: FrameType | None) -> Iterator[Variable]:
     """Those that can go along: plain values and containers of them."""
     for one in _walk(frame):
         if isinstance(one, _Space):
             for name, value in list(one.names.items()):
+                if name == "__builtins__":
+                    continue
                 if _is_plain(value) or isinstance(value, (*_Container, torch.Tensor)):
                     if isinstance(value, torch.Tensor) and not _is_small(value):
                         continue

@@ -57,8 +57,8 @@ class ZeroVariables:
         """Return what has changed here since the last time, as it was when the round began."""
         self.due, self._at = False, time.perf_counter()
         with script_variables.as_it_was(kept, frame):
-            changed = script_variables.export(frame, self._sent)
-            self._sent = script_variables.marks(frame)
+            before, self._sent = self._sent, {}
+            changed = script_variables.export(frame, before, self._sent)
         self._took = time.perf_counter() - self._at
         return changed
 
