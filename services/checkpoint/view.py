@@ -253,7 +253,7 @@ def _requested(view: View, event: CheckpointRequested, now: float, trace: str) -
 
 def _heard_of_files(view: View, event: CheckpointWritten | CheckpointHeld, now: float) -> View:
     """Of a checkpoint under way, or of one that nobody asks for: of the run's last state, or of a measured one."""
-    run = view.spec.run if view.spec is not None else ""
+    run = view.run
     flights = [one for one in (view.flight, view.last) if one is not None]
     place = next((i for i, one in enumerate(flights) if one.checkpoint == event.checkpoint), -1)
     ends = event.checkpoint == last_checkpoint_id(run, event.step, event.generation)

@@ -12,7 +12,6 @@ import functools
 import os
 import secrets
 import socket
-from collections.abc import AsyncIterator
 from typing import Any
 
 from reknit.core import log
@@ -44,7 +43,7 @@ def main() -> None:
         disconnects=True,
         act=dialler.act,
         span="verdict",
-        beside=dialler.dialling,
+        beside=lambda _bus, _runner: dialler.dials,
     )
     run_process(NAME, run_service(service))
 
@@ -54,19 +53,11 @@ class Dialler:
 
     def __init__(self, observer: str) -> None:
         self._observer = observer
-        self._dials = Tasks()
+        self.dials = Tasks()  # those under way
 
     async def act(self, bus: Bus, job: str, action: Any) -> None:
         """Begin a dial; returns at once, so that many workers are dialled at the same time."""
-        self._dials.start(self._check(bus, job, action))
-
-    @contextlib.asynccontextmanager
-    async def dialling(self, *_service: object) -> AsyncIterator[None]:
-        """End what is under way when the service ends."""
-        try:
-            yield
-        finally:
-            await self._dials.stop()
+        self.dials.start(self._check(bus, job, action))
 
     async def _check(self, bus: Bus, job: str, dial: Dial) -> None:
         found = await check(dial.address)

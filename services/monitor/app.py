@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import secrets
@@ -13,6 +14,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from reknit.core import log
+from reknit.core.background_tasks import Tasks
 from reknit.core.bus.bus import Bus
 from reknit.core.errors import UsageError
 from reknit.core.service.service import Runner, Service, run_process, run_service
@@ -66,7 +68,8 @@ async def _run() -> None:
 
         others = OtherProcesses()
         figures = Figures(lambda: runner.states, time.monotonic, others, notifier.senders)
-        async with notifier.sending(raised), provision.providing(), others.asking(bus), _page(bus, runner, figures):
+        async with notifier.sending(raised), provision.tasks, Tasks() as tasks, _page(bus, runner, figures):
+            tasks.start(others.ask_on(bus))
             yield
 
     service = Service(
@@ -115,16 +118,12 @@ def _token() -> str:
 
 def _page(bus: Bus, runner: Runner[View], figures: Figures) -> AbstractAsyncContextManager[None]:
     """Serve the page, the metrics and the probes while inside."""
-
-    async def output(view: View, worker: str) -> str:
-        return await worker_output(bus, view, worker)
-
     jobs = Jobs(
         views=lambda: runner.states,
         clock=time.monotonic,
         token=_token(),
         publish=bus.publish,
-        output=output,
+        output=functools.partial(worker_output, bus),
         secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
 

@@ -7,6 +7,7 @@ With `--live` it goes on, for whoever looks at a job from another machine.
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import signal
 import sys
@@ -57,15 +58,12 @@ async def _run(job: str, *, live: bool) -> None:
     else:
         await bus.close()  # now the broker may go
 
-    async def output(view: View, worker: str) -> str:
-        return await worker_output(bus if live else None, view, worker)
-
     jobs = Jobs(
         views=lambda: views,
         clock=time.monotonic,
         token=token_from(os.environ),
         publish=bus.publish if live else None,
-        output=output,
+        output=functools.partial(worker_output, bus if live else None),
         live=live,
         secured=bool(from_env(ENDPOINT, Endpoint).key),
     )

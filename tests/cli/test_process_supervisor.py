@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.cli.process_supervisor import Backoff, Keeper, Notice, Program, Unreached, sweep
+from reknit.cli.process_supervisor import Backoff, Keeper, Notice, Program, Unreached
 from support.agents import alive, until
 
 FAST = Backoff(first=0.01, most=0.05, healthy=1.0, give_up=3)
@@ -161,4 +161,5 @@ def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
 
 
 def test_sweep_without_children_does_nothing() -> None:
-    assert sweep(0.1, spare=tuple(p.pid for p in psutil.Process().children())) == []
+    code = "from reknit.cli.process_supervisor import sweep; assert sweep(0.1) == []"
+    subprocess.run([sys.executable, "-c", code], check=True)

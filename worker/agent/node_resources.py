@@ -60,7 +60,7 @@ def figures(pids: Collection[int], disk: Disk, limit: int) -> Figures:
 
 def room(threads: int) -> int:
     """Return how many workers the node is good for: one an accelerator, else one for each `threads` of its cores."""
-    cards = len([name for name in _names(Path("/dev")) if name.startswith("nvidia") and name[6:].isdecimal()])
+    cards = sum(path.name[6:].isdecimal() for path in Path("/dev").glob("nvidia*"))
     return cards or max(1, usable_cores() // max(1, threads))
 
 
@@ -82,10 +82,3 @@ def _resident(pid: int) -> int:
         return int(psutil.Process(pid).memory_info().rss)
     except psutil.Error:
         return 0
-
-
-def _names(folder: Path) -> list[str]:
-    try:
-        return os.listdir(folder)  # noqa: PTH208  # names only
-    except OSError:
-        return []

@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import functools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -51,6 +52,18 @@ def seed_all(seed: int) -> None:
 
 
 _gpus = functools.cache(torch.cuda.device_count)
+
+
+@contextmanager
+def random_numbers_kept() -> Iterator[None]:
+    """Afterwards the global generators of torch, numpy and random are as they were."""
+    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
+    try:
+        yield
+    finally:
+        torch.set_rng_state(states[0])
+        np.random.set_state(states[1])
+        random.setstate(states[2])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -9,13 +9,11 @@ who measures what.
 from __future__ import annotations
 
 import dataclasses
-import random
 import time
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-import numpy as np
 import torch
 import xxhash
 
@@ -23,7 +21,7 @@ from reknit.core.bus.bus_thread import BusThread
 from reknit.core.errors import UsageError
 from reknit.core.events import EvaluationFinished, EvaluationPart
 from reknit.core.settings.child_process_env import WorkerContext
-from reknit.worker.data.batches import Collate, Fetch, length_of, seed_all
+from reknit.worker.data.batches import Collate, Fetch, length_of, random_numbers_kept, seed_all
 from reknit.worker.ring.means import Sums, fold
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.thread_exchange.thread_exchange import Exchange
@@ -262,20 +260,17 @@ def untouched(tracked: Tracked) -> Iterator[None]:
     module: Any = torch.get_device_module(device) if device is not None else None
     on_devices = module is not None and hasattr(module, "get_rng_state_all") and module.is_initialized()
     device_states = module.get_rng_state_all() if on_devices else []
-    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
     places = [(p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}
     tracked.settings.before_micro_batches()
     try:
-        yield
+        with random_numbers_kept():
+            yield
     finally:
         tracked.settings.after_micro_batches()
         with torch.no_grad():
             for place, tensor in places:
                 tensor.copy_(values[id(tensor)])
                 place.module._buffers[place.attribute] = tensor  # noqa: SLF001 - forward may have assigned another
-        torch.set_rng_state(states[0])
-        np.random.set_state(states[1])
-        random.setstate(states[2])
         if on_devices:
             module.set_rng_state_all(device_states)

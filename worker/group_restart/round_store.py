@@ -11,7 +11,7 @@ from datetime import timedelta
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from reknit.core.discovery.address import split
+from reknit.core.discovery.address import join, split
 
 _PATIENCE = timedelta(seconds=10)
 
@@ -24,11 +24,10 @@ class RoundStore:
     """
 
     def __init__(self, host: str) -> None:
-        self._host = host
         self._own = _serve(host)
         self._of_scripts: TCPStore | None = None
         self._first, self._key = "", ""
-        self.address = f"[{host}]:{self._own.port}" if ":" in host else f"{host}:{self._own.port}"
+        self.address = join(host, self._own.port)
 
     def enter(self, first: str, number: int) -> tuple[str, str]:
         """Come to the store of a round; return where that of its scripts is, host and port.

@@ -31,6 +31,7 @@ SLICE = 1 << 20
 """Bytes for each system call."""
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
+send = peer_authentication.send_message  # framed as in the handshake
 
 
 class Broken(ReknitError):
@@ -77,12 +78,6 @@ def dial(
         sock.close()
         raise
     return sock
-
-
-def send(sock: socket.socket, message: dict[str, Any]) -> None:
-    """Send a message. Raises OSError: the peer is gone, or reads nothing."""
-    data = msgpack_codec.pack(message)
-    sock.sendall(_LENGTH.pack(len(data)) + data)
 
 
 def send_bytes(sock: socket.socket, view: memoryview, cut: Callable[[], bool] = lambda: False) -> None:

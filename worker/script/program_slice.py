@@ -192,7 +192,7 @@ class Slicer(Expressions):
         """What a loop around that over the steps goes along with, if it steers: who comes later begins it anew."""
         scope = Scope(frame.f_code, frame.f_globals, frame)
         line = loop.lineno if frame is self._frames[0] else frame.f_lineno
-        beside = [node for node in outer.body if not node.lineno <= line <= (node.end_lineno or 0)]
+        beside = [node for node in outer.body if not step_loop.is_at(node, line)]
         target = ast.walk(outer.target) if isinstance(outer, ast.For) else ()
         names = [node.id for node in target if isinstance(node, ast.Name)]
         live = live | self._given_to(frame, scope, live)

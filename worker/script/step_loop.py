@@ -45,7 +45,7 @@ def around(frame: FrameType, loop: ast.stmt, made_at: Mapping[int, int]) -> Iter
     for one in resolve_objects.of_the_script(frame):
         line = loop.lineno if one is frame else one.f_lineno
         for outer in _loops(one.f_code, line):
-            if outer is not loop and not outer.lineno <= made_at.get(id(one), -1) <= (outer.end_lineno or 0):
+            if outer is not loop and not is_at(outer, made_at.get(id(one), -1)):
                 yield one, outer
 
 
@@ -54,11 +54,7 @@ def _loops(code: CodeType, line: int) -> list[Loop]:
     root = resolve_objects.body_of(code)
     if root is None:
         return []
-    around = [
-        node
-        for node in ast.walk(root)
-        if isinstance(node, ast.For | ast.While) and node.lineno <= line <= (node.end_lineno or 0)
-    ]
+    around = [node for node in ast.walk(root) if isinstance(node, ast.For | ast.While) and is_at(node, line)]
     return sorted(around, key=lambda node: node.lineno)
 
 
@@ -71,7 +67,7 @@ def following(code: CodeType, line: int, loop: ast.stmt) -> list[ast.stmt]:
         block = todo.pop()
         statements = block if isinstance(block, list) else []
         for number, node in enumerate(statements):
-            if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0):
+            if isinstance(node, ast.stmt) and is_at(node, line):
                 found = [*statements[number + 1 :], *found]
                 inside = [node, *getattr(node, "handlers", ()), *getattr(node, "cases", ())]
                 if node is not loop:
@@ -93,3 +89,8 @@ def _given_by(loop: Loop) -> set[str]:
                 case ast.NamedExpr(target=target, value=ast.Call(func=ast.Name(id="next"))):
                     targets.append(target)
     return {name.id for target in targets for name in ast.walk(target) if isinstance(name, ast.Name)}
+
+
+def is_at(node: ast.stmt, line: int) -> bool:
+    """True if this line is one of the statement's."""
+    return node.lineno <= line <= (node.end_lineno or 0)

@@ -19,6 +19,7 @@ from . import resolve_objects
 from .expression_flow import CHANGES, Live, container
 from .name_lookup import Scope
 from .program_slice import Flow, Slicer
+from .step_loop import is_at
 
 _log = log.get("script")
 
@@ -57,12 +58,12 @@ class _Later(Slicer):
         self, block: Sequence[ast.stmt], frame: FrameType, live: Live, scope: Scope, flow: Flow, *, last: bool
     ) -> bool:
         """Go back to the statement that is being run; return whether what it gives counts."""
-        number, node = next((n, one) for n, one in enumerate(block) if _is_at(one, frame.f_lineno))
+        number, node = next((n, one) for n, one in enumerate(block) if is_at(one, frame.f_lineno))
         counts = self._block(block[number + 1 :], live, scope, flow)
         flow = dataclasses.replace(flow, more=flow.more or counts)
         inside = [node, *getattr(node, "handlers", ()), *getattr(node, "cases", ())]
         blocks = [getattr(one, name, None) or [] for one in inside for name in ("body", "orelse", "finalbody")]
-        within = next((one for one in blocks if any(_is_at(statement, frame.f_lineno) for statement in one)), None)
+        within = next((one for one in blocks if any(is_at(statement, frame.f_lineno) for statement in one)), None)
         if within is None:
             return self._gives(node, live, scope, flow, last=last)
         if isinstance(node, ast.For | ast.While):  # and so it goes on with the next round
@@ -91,7 +92,3 @@ class _Later(Slicer):
             case ast.Expr():
                 return False
         return self._statement(node, set(live), scope, flow)
-
-
-def _is_at(node: ast.stmt, line: int) -> bool:
-    return node.lineno <= line <= (node.end_lineno or 0)

@@ -25,7 +25,7 @@ from multiprocessing import forkserver, process
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from reknit.core import process_title
 from reknit.core.errors import ReknitError
@@ -37,9 +37,6 @@ from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, 
 from reknit.worker.process.liveness_lock import Lifeline, hold_as_worker
 
 from . import current_session
-
-if TYPE_CHECKING:
-    pass
 
 _REPORT_SECONDS = 3.0
 _MAIN_PROCESS: type = type(multiprocessing.current_process())
@@ -115,9 +112,8 @@ def report_failure(error: BaseException) -> None:
 
 def _flush(current: current_session.Live) -> None:
     """Let the session's outbox be sent: this process ends without the interpreter's own last calls."""
-    bus = getattr(current, "bus", None)
-    if bus is not None:
-        bus.close(_REPORT_SECONDS)
+    if current.bus is not None:
+        current.bus.close(_REPORT_SECONDS)
 
 
 def _run(order: Order, *, group: bool = False) -> int:
@@ -281,7 +277,7 @@ def _take_signals() -> None:
 def _drain() -> None:
     """SIGTERM: leave at a step boundary if a session runs, else at once; a script that was let go comes to its end."""
     current = current_session.current()
-    if current is not None and hasattr(current, "drain"):
+    if current is not None:
         current.drain("SIGTERM")
         return
     if current_session.let_go() or sigterm.scripts():

@@ -67,7 +67,7 @@ class Session:
         self.at_work = 0  # loops over leased shards that go on: they look at `leaving` between two of them
         self.give_back: Callable[[], None] | None = None  # says that the last such loop was left
         self._told: BaseException | None = None
-        self._bus: BusThread | None = None
+        self.bus: BusThread | None = None  # None in a world of one
         self._outlet: Outlet = Outlet()
         if context is not None:
             began = time.time_ns()
@@ -80,16 +80,16 @@ class Session:
                 worker=context.worker,
             )
             telemetry.add(context.trace, "worker.start", context.asked_at or began, began)
-            self._bus = BusThread(context.endpoint, context.worker)
-            self._bus.start(timeout=_BROKER_PATIENCE)
-            self._outlet = BusOutlet(self._bus, context, since=began)
+            self.bus = BusThread(context.endpoint, context.worker)
+            self.bus.start(timeout=_BROKER_PATIENCE)
+            self._outlet = BusOutlet(self.bus, context, since=began)
 
     @property
     def members(self) -> tuple[str, ...]:
         """Workers of the newest running world, in ring order, less the dead that its ring is closed over."""
         if self.running is None:
             return ()
-        return self.running.hearing.members if self._bus is not None else (self.context.worker,)
+        return self.running.hearing.members if self.bus is not None else (self.context.worker,)
 
     @property
     def lead(self) -> str:
@@ -134,7 +134,7 @@ class Session:
             raise UsageError("nothing to train is tracked", hint="call ring.track(model=model, optimizer=optimizer)")
         self.running = Run(
             *(self.context, self.tracked, batches),
-            bus=self._bus,
+            bus=self.bus,
             outlet=self._outlet,
             own=own,
             accumulation=accumulation,
@@ -146,11 +146,6 @@ class Session:
         if self.leaving:
             self.running.leave(self.leaving)
         return self.running.steps()
-
-    @property
-    def bus(self) -> BusThread | None:
-        """The connection, for this process's last words; None without a launcher."""
-        return self._bus
 
     def failed(self, error: BaseException) -> None:
         """Say that the script raised, once, and where it was; it goes on only to its end."""
@@ -201,9 +196,9 @@ class Session:
             self.give_back()
         if isinstance(self._outlet, BusOutlet):
             self._outlet.close()
-        if failed and self._bus is not None:
+        if failed and self.bus is not None:
             return
         current_session.become(None)
-        if self._bus is not None:
-            self._bus.close(_FLUSH)
+        if self.bus is not None:
+            self.bus.close(_FLUSH)
             telemetry.flush()

@@ -35,7 +35,7 @@ from reknit.services.membership.detection.evidence_kinds import observe
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper
 from reknit.services.membership.state.linkage import Linkage
-from reknit.services.membership.state.record_updates import end, put
+from reknit.services.membership.state.record_updates import end, links_with_this_break, put
 from reknit.services.membership.state.view import Ending, Node, Record
 from reknit.services.membership.world import dataset_or_script_mismatch, host_list_check, preventive_actions
 
@@ -230,12 +230,9 @@ def _count_break(record: Record, event: WorldChanged) -> Record:
         return dataclasses.replace(record, linkage=record.linkage.among({worker for worker, _ in lives}))
     if lives != record.lives or not record.breaks:
         return dataclasses.replace(record, relinks=0, linkage=Linkage(), apart=record.apart | set(event.apart))
-    first = record.breaks[0]
-    low, high = sorted((first.worker, first.peer))
-    count = record.links.get((low, high), 0) + 1
     return dataclasses.replace(
         record,
         relinks=record.relinks + 1,
-        links=put(record.links, (low, high), count),
+        links=links_with_this_break(record),
         linkage=record.linkage.after(record.members, record.breaks),
     )

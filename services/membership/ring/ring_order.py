@@ -21,6 +21,7 @@ import msgspec
 
 from reknit.core.events import Member
 from reknit.services.membership.state.linkage import Link, Linkage
+from reknit.services.membership.state.linkage import links as ring_links
 from reknit.services.membership.state.view import Worker
 
 from .topology import Topology, natural
@@ -196,7 +197,4 @@ def order_to_learn(members: Sequence[Member], linkage: Linkage) -> tuple[Member,
 
 def neighbours(members: Sequence[Member]) -> set[Pair]:
     """Pairs of workers that are linked in this order."""
-    names = [m.worker for m in members]
-    if len(names) < 2:
-        return set()
-    return {(min(link), max(link)) for link in zip(names, names[1:] + names[:1], strict=True)}
+    return {(min(link), max(link)) for link in ring_links(members)}

@@ -42,3 +42,10 @@ def found(record: Record, name: str) -> Record:
     if node is None or not node.lost:
         return record
     return dataclasses.replace(record, nodes=put(record.nodes, name, dataclasses.replace(node, left=False, lost=False)))
+
+
+def links_with_this_break(record: Record) -> dict[tuple[str, str], int]:
+    """How often each link broke while both ends lived, the present break included."""
+    first = record.breaks[0]
+    low, high = sorted((first.worker, first.peer))
+    return {**record.links, (low, high): record.links.get((low, high), 0) + 1}

@@ -17,6 +17,7 @@ from reknit.services.membership.detection.failure_batching import gone_due, reli
 from reknit.services.membership.detection.failure_detector import Verdict
 from reknit.services.membership.ring import network_partition, topology
 from reknit.services.membership.ring.ring_order import first_order, order_to_learn, order_without, route_round
+from reknit.services.membership.state.record_updates import links_with_this_break
 from reknit.services.membership.state.view import Record, View, Worker
 
 from . import words
@@ -132,13 +133,6 @@ def _rerouted(record: Record, members: tuple[Member, ...]) -> tuple[tuple[Member
         return learns, "no order avoids the links that cannot be made: those that were not tried yet are"
     named = words.names([f"{a}→{b}" for a, b in unmade])
     return order, f"{named} cannot be linked: another order is tried" if order != members else ""
-
-
-def links_with_this_break(record: Record) -> dict[tuple[str, str], int]:
-    """How often each link broke while both ends lived, the present break included."""
-    first = record.breaks[0]
-    low, high = sorted((first.worker, first.peer))
-    return {**record.links, (low, high): record.links.get((low, high), 0) + 1}
 
 
 def _first(view: View, verdict: Verdict, there: Sequence[Worker], heirs: Sequence[Worker]) -> WorldChanged:

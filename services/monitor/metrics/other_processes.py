@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
 from typing import Any
 
 from reknit.core import log
@@ -25,17 +23,8 @@ class OtherProcesses:
         self.services: list[Process] = []
         self.brokers: list[dict[str, Any]] = []
 
-    @contextlib.asynccontextmanager
-    async def asking(self, bus: Bus) -> AsyncIterator[None]:
-        """Ask again and again while inside."""
-        task = asyncio.create_task(self._ask_on(bus))
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-
-    async def _ask_on(self, bus: Bus) -> None:
+    async def ask_on(self, bus: Bus) -> None:
+        """Ask them again and again, until it is cancelled."""
         while True:
             try:
                 self.services = services_in((await bus.micro.ask(ANSWER, "STATS")).values())

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
 from reknit.core import log
+from reknit.core.background_tasks import Tasks
 
 from .notice import Notice
 from .sender import Sender
@@ -37,15 +38,11 @@ class Notifier:
     @contextlib.asynccontextmanager
     async def sending(self, raised: Callable[[], Iterable[Notice]]) -> AsyncIterator[None]:
         """Send while inside; `raised` returns what is raised now and not silenced."""
-        renewing = asyncio.create_task(self._renew(raised))
-        try:
-            async with contextlib.AsyncExitStack() as held:
-                for sender in self.senders:
-                    await held.enter_async_context(sender.sending())
-                yield
-        finally:
-            renewing.cancel()
-            await asyncio.gather(renewing, return_exceptions=True)
+        async with Tasks() as tasks, contextlib.AsyncExitStack() as held:
+            tasks.start(self._renew(raised))
+            for sender in self.senders:
+                await held.enter_async_context(sender.sending())
+            yield
 
     async def _renew(self, raised: Callable[[], Iterable[Notice]]) -> None:
         senders = [sender for sender in self.senders if sender.renewed]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from reknit.core.errors import MALFORMED, UsageError
@@ -57,8 +55,3 @@ def read(body: bytes) -> Asked:
         return msgspec.json.decode(body, type=Asked)
     except MALFORMED as error:
         raise UsageError(f"not understood: {error}") from error
-
-
-def problem(error: Any) -> dict[str, str]:
-    """Return an error as the page shows it."""
-    return {"error": str(error), "hint": getattr(error, "hint", "") or ""}

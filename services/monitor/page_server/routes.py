@@ -31,7 +31,7 @@ from reknit.services.monitor.view import View
 
 from . import chart_data
 from .access_token import allows
-from .actions import event_of, problem, read
+from .actions import event_of, read
 from .event_stream import JobStream, messages
 from .job_snapshot import snapshot, state_of
 
@@ -161,7 +161,7 @@ class _Page:
             event, said = event_of(asked, view.status, self._jobs.clock() + view.ahead)
             await self._jobs.publish(asked.job, event)
         except ReknitError as error:
-            return JSONResponse(problem(error), 409)
+            return JSONResponse({"error": str(error), "hint": error.hint}, 409)
         return JSONResponse({"said": said})
 
     def _check(self, request: Request) -> None:

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 
-from reknit.core.settings import child_process_env
 from reknit.core.settings.home import Home
 from reknit.core.settings.resolve import INTERNAL_ENV
 
@@ -42,8 +41,7 @@ def command(wanted: Wanted, node: str) -> list[str]:
 
 def start(wanted: Wanted, node: str) -> subprocess.Popen[bytes]:
     """Start a node that outlives this monitor, and ends with the run."""
-    told = {*INTERNAL_ENV, child_process_env.ENDPOINT, "REKNIT_PROVIDER"}
-    env = {name: value for name, value in os.environ.items() if name not in told}
+    env = {name: value for name, value in os.environ.items() if name not in INTERNAL_ENV}
     folder = Home.at(os.environ.get("REKNIT_HOME", "")).job(wanted.job).logs
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / f"node-{node}.log").open("ab") as out:

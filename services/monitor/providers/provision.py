@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 
 from reknit.core import log
 from reknit.core.background_tasks import Tasks
@@ -29,7 +28,7 @@ class Provision:
     def __init__(self, env: Mapping[str, str]) -> None:
         self._provider = provider_of(env.get(ENV, ""))
         self._trusted = env.get(JOBS, "").replace(",", " ").split()
-        self._tasks = Tasks()
+        self.tasks = Tasks()  # questions to the provider that are under way
 
     def __bool__(self) -> bool:
         """True if there is a provider."""
@@ -44,15 +43,7 @@ class Provision:
         if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
             _log.warning(f"no nodes are provided: the cluster is secured, and {JOBS} lacks the job", job=wanted.job)
         elif self._provider is not None:
-            self._tasks.start(self._provide(bus, self._provider, wanted))
-
-    @contextlib.asynccontextmanager
-    async def providing(self) -> AsyncIterator[None]:
-        """End what is under way when the monitor ends: it is asked for again."""
-        try:
-            yield
-        finally:
-            await self._tasks.stop()
+            self.tasks.start(self._provide(bus, self._provider, wanted))
 
     @staticmethod
     async def _provide(bus: Bus, provider: Provider, wanted: Wanted) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import statistics
 
 SPACING = 2.0  # seconds between two samples
 MOST = 90
@@ -48,8 +49,4 @@ def runs_out(left: float, span: float, soon: float) -> bool:
 
 
 def _slope(samples: tuple[tuple[float, float], ...]) -> float:
-    n = len(samples)
-    mean_t = sum(t for t, _ in samples) / n
-    mean_y = sum(y for _, y in samples) / n
-    spread = sum((t - mean_t) ** 2 for t, _ in samples)
-    return sum((t - mean_t) * (y - mean_y) for t, y in samples) / spread if spread else 0.0
+    return statistics.linear_regression(*zip(*samples, strict=True)).slope

@@ -73,7 +73,7 @@ class Plane:
         self._held = contextlib.ExitStack()
         self._names = (*SERVICES, STANDBY) if standby else SERVICES
         self._services = {name: _Service(time.monotonic()) for name in self._names}
-        self._host, self._port = loopback(), 0
+        self._host = loopback()
         self._wrong = ""
 
     @property
@@ -110,7 +110,7 @@ class Plane:
         Must be called on the main thread: the kernel ends the broker with the thread that started it.
         """
         assert self.folder is not None
-        self._host, self._port = host or self._host, port
+        self._host = host or self._host
         # somebody who only reads is soon done
         patience = (
             find_or_start_broker.PATIENCE

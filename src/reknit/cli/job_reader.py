@@ -91,7 +91,7 @@ async def who_answers(bus: Bus, asked: Mapping[str, tuple[str, str]], within: fl
 async def looking(settings: Settings) -> AsyncIterator[Look]:
     """Reach the job that is meant: the one named, else the most recent one (said on stderr)."""
     home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
-    folder = None if control.nats else _folder(home, name)
+    folder = None if control.nats or _of_others(home, name) else folder_here(home, name)
     if folder is not None:
         with find_or_start_broker.reading(home, folder) as (found, live):
             endpoint = found.acting_as("", folder.name)
@@ -126,8 +126,12 @@ def folder_of(settings: Settings) -> JobFolder:
 
     With `nats` the broker says which job is meant, unless it is named and known here and no flag says otherwise.
     """
+
+    async def folder(look: Look) -> JobFolder:
+        return look.folder
+
     if asks_broker(settings):
-        return asyncio.run(_folder_on_broker(settings))
+        return look_at(settings, folder)
     return folder_here(Home.at(settings.control.home), settings.job.job)
 
 
@@ -137,11 +141,6 @@ def asks_broker(settings: Settings) -> bool:
         return _of_others(Home.at(settings.control.home), settings.job.job)
     known = bool(settings.job.job) and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
     return not known or settings.sources["nats"].startswith("flag")
-
-
-async def _folder_on_broker(settings: Settings) -> JobFolder:
-    async with looking(settings) as look:
-        return look.folder
 
 
 def folder_here(home: Home, name: str) -> JobFolder:
@@ -159,11 +158,6 @@ def folder_here(home: Home, name: str) -> JobFolder:
         raise UsageError("no job was run here yet", hint="start one with: reknit run script.py")
     output.note(f"job {known[0].name}")
     return known[0]
-
-
-def _folder(home: Home, name: str) -> JobFolder | None:
-    """The job's folder here; None: it can only be a job of others on the broker of `reknit up`."""
-    return None if _of_others(home, name) else folder_here(home, name)
 
 
 def _of_others(home: Home, name: str) -> bool:

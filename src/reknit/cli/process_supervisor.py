@@ -301,31 +301,20 @@ def _tail(log: Path | None) -> str:
     return lines[-1].strip() if lines else ""
 
 
-def sweep(within: float = 3.0, spare: tuple[int, ...] = ()) -> list[int]:
+def sweep(within: float = 3.0) -> list[int]:
     """Kill every descendant of this process and reap it; returns those that live after `within` seconds.
 
-    They sleep uninterruptibly, nobody can kill them. Children in `spare` are left alone, with what they started.
+    They sleep uninterruptibly, nobody can kill them.
     """
     deadline = time.monotonic() + within
     while True:
-        left = [p for p in _descendants(spare) if not _reap(p)]
+        left = [p for p in psutil.Process().children(recursive=True) if not _reap(p)]
         if not left or time.monotonic() > deadline:
             return [p.pid for p in left]
         for process in left:
             with contextlib.suppress(psutil.Error):
                 process.kill()
         time.sleep(0.01)
-
-
-def _descendants(spare: tuple[int, ...]) -> list[psutil.Process]:
-    found: list[psutil.Process] = []
-    with contextlib.suppress(psutil.Error):
-        for child in psutil.Process().children():
-            if child.pid not in spare:
-                found.append(child)
-                with contextlib.suppress(psutil.Error):
-                    found.extend(child.children(recursive=True))
-    return found
 
 
 def _reap(process: psutil.Process) -> bool:

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, Self
 
 
 class Tasks:
     """Keeps tasks until they are done; what they raise is their own business."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Task[None]] = set()
+        self._running: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.stop()
+
+    def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Begin something on the running loop; returns at once."""
         task = asyncio.create_task(work)
         self._running.add(task)

@@ -159,9 +159,7 @@ def decode(coded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
         return coded
     try:
         return _DECODERS[coded[0]](coded[1:], tensor)
-    except StateError:
-        raise
-    except WireError:
+    except (StateError, WireError):
         raise
     except Exception as error:  # anything may be wrong with foreign bytes; which constructor minds is of no interest
         raise WireError(f"bad state skeleton ({type(error).__name__}: {error})") from error
@@ -203,13 +201,6 @@ def _decode_ordered(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> A
     return ordered
 
 
-def _decode_counter(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> Any:
-    counter: collections.Counter[Any] = collections.Counter()
-    for key, count in _decode_pairs(rest, tensor):
-        counter[key] = count
-    return counter
-
-
 _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] = {
     "i": lambda rest, _: int(rest[0]),
     "u": lambda rest, _: rest[0].decode("utf-8", "surrogatepass"),
@@ -233,7 +224,7 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     "q": lambda rest, tensor: collections.deque((decode(x, tensor) for x in rest[1:]), maxlen=rest[0]),
     "d": lambda rest, tensor: dict(_decode_pairs(rest, tensor)),
     "o": _decode_ordered,
-    "c": _decode_counter,
+    "c": lambda rest, tensor: collections.Counter(dict(_decode_pairs(rest, tensor))),
     "dd": lambda rest, tensor: collections.defaultdict(_FACTORIES[rest[0]], _decode_pairs(rest[1:], tensor)),
 }
 

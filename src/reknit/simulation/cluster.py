@@ -23,7 +23,7 @@ from .clock import Clock
 from .network import Network
 from .processes.broker import HOST, Broker
 from .processes.log_entry import Entry
-from .processes.membership_service import JOB, Hub, Reach, Reducer
+from .processes.membership_service import Hub, Reach, Reducer
 from .processes.node import SEEDS, Crash, Node
 from .processes.training import Life, Training
 from .run_hash import Trace
@@ -273,7 +273,7 @@ class Cluster:
         for peer, side in ((names[at - 1], "next"), (names[(at + 1) % len(names)], "previous")):
             worker = self.node_of(peer).worker
             if worker is not None:
-                delay = RESETS[0] + (RESETS[1] - RESETS[0]) * self._draw.random()
+                delay = self._draw.uniform(*RESETS)
                 self.clock.after(delay, worker.lost_peer, node.worker.name, side)
 
     def freeze(self, nodes: Collection[Node], seconds: float) -> None:
@@ -332,6 +332,3 @@ class Cluster:
         self.broker.fail()
         self.clock.after(seconds, self.broker.recover)
         self.clock.after(seconds, self.note, "broker back")
-
-
-__all__ = ["JOB", "Cluster", "Trouble"]

@@ -77,8 +77,10 @@ def _heard(state: State, told: Heard) -> Decision:  # noqa: PLR0911 - a table
             return Decision(replace(state, begun=state.begun or run == state.run))
         case JobFinished(run=state.run) as event if state.mode != "failing":
             return shutdown.finish(state, event, told.now)
-        case WorldChanged() | TargetsSet() as event:
-            return membership_events.decided(state, event, told.now)
+        case WorldChanged() as event:
+            return membership_events.on_world(state, event, told.now)
+        case TargetsSet() as event:
+            return membership_events.on_targets(state, event, told.now)
         case NodeHeld() as event:
             return starts_in_quarantine.held(state, event, told.ahead, told.now)
         case JobStopAsked(reason=reason, at_once=at_once) if state.begun or told.seq > state.joined:

@@ -22,11 +22,6 @@ UNTOLD = -1
 """A target that nobody tells: whatever is told next is news."""
 
 
-def decided(state: State, event: WorldChanged | TargetsSet, now: float) -> Decision:
-    """Follow what membership has decided."""
-    return on_world(state, event, now) if isinstance(event, WorldChanged) else on_targets(state, event, now)
-
-
 def on_world(state: State, world: WorldChanged, now: float) -> Decision:
     """Note who of ours is in the new world and who fell out of it."""
     if world.run != state.run:

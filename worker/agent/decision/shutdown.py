@@ -135,7 +135,6 @@ def _give_up(state: State, place: Place, now: float) -> Decision:
     said: tuple[Action, ...] = (
         Say(f"{place.worker}: PID {place.pid} not reaped: SIGKILL did not end it in {REAP_SECONDS:g} s"),
     )
-    state = replace(state, unreaped=(*state.unreaped, place.pid))
     if place.again and state.mode == "running":
         return Decision(state.with_place(replace(place, phase="waiting", due=now, again=False, why="")), said)
     return Decision(state.with_place(replace(place, phase="empty", result="failed")), said)

@@ -26,7 +26,7 @@ def held(state: State, event: NodeHeld, ahead: float, now: float) -> Decision:
     if left <= 0.0:
         return Decision(state)
     said = Say(f"{state.node} is kept out for {left:.0f} s ({event.reason}): no worker is started here meanwhile")
-    return Decision(replace(state, held_until=now + left, held_why=event.reason), (said,))
+    return Decision(replace(state, held_until=now + left), (said,))
 
 
 def released(state: State, now: float) -> Decision:
@@ -34,7 +34,7 @@ def released(state: State, now: float) -> Decision:
     if state.held_until == 0.0 or now < state.held_until:
         return Decision(state)
     said = Say(f"{state.node} is not kept out any more: workers are started again")
-    return Decision(replace(state, held_until=0.0, held_why=""), (said,))
+    return Decision(replace(state, held_until=0.0), (said,))
 
 
 def forbids(state: State) -> bool:

@@ -78,7 +78,6 @@ class State:
     pid: int = 0  # this agent's
     training: bool = False  # the newest world of the run is at work
     held_until: float = 0.0  # monotonic second at which the node's quarantine ends, 0: it is in none
-    held_why: str = ""  # what for, in words
     target: int = 0  # how many workers the node shall keep, as last told
     why: str = ""  # why the node drains, or how the run ended
     code: int = 0  # exit code so far
@@ -87,7 +86,6 @@ class State:
     signals: int = 0  # how many SIGTERM and SIGINT so far
     signalled_at: float = 0.0  # monotonic second of the first one
     linger_until: float | None = None  # monotonic second until which an agent without workers waits for the run's end
-    unreaped: tuple[int, ...] = ()  # pids that even SIGKILL did not end
 
     def place(self, worker: str) -> Place | None:
         """Return the place of a worker id, None if it is not of this node."""

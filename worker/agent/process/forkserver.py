@@ -38,7 +38,6 @@ class Hand:
     stdout: Connection  # what it writes there; raw bytes, non-blocking
     stderr: Connection  # the same
     process: ForkServerProcess  # its `sentinel` can be read once it was reaped, or the forkserver was killed
-    took: float  # seconds from the request to the pid
 
 
 class Forkserver:
@@ -87,7 +86,6 @@ class Forkserver:
 
     def fork(self, order: process_main.Order) -> Hand:
         """Fork a worker, once the forkserver has loaded everything. `EOFError`: it has ended; `OSError`: no process."""
-        began = monotonic()
         out, out_end = self._context.Pipe(duplex=False)
         err, err_end = self._context.Pipe(duplex=False)
         try:
@@ -103,7 +101,7 @@ class Forkserver:
         for end in (out, err):
             os.set_blocking(end.fileno(), False)
         assert process.pid is not None
-        return Hand(process.pid, out, err, process, monotonic() - began)
+        return Hand(process.pid, out, err, process)
 
     @property
     def takes_over(self) -> bool:

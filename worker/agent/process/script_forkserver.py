@@ -15,7 +15,7 @@ import importlib
 import os
 import random
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
 from multiprocessing import forkserver
@@ -116,7 +116,7 @@ def load(imports: Imports, without: frozenset[str]) -> None:
                 except BaseException:  # noqa: BLE001, S110 - the script imports it itself, and it raises there
                     pass
                 new = {one: sys.modules[one] for one in sys.modules.keys() - known}
-                watch.check(name, new, same_chance=chance == _chance_of(chance))
+                watch.check(name, new, same_chance=chance.items() <= _chance().items())
     finally:
         os.environ.__class__ = watch.plain
         sys.meta_path.remove(watch)
@@ -213,21 +213,13 @@ def _accelerators() -> str:
     return ""
 
 
-def _sources_of_chance() -> dict[str, Callable[[], Any]]:
-    found: dict[str, Callable[[], Any]] = {"random": random.getstate}
-    if (numpy := sys.modules.get("numpy.random")) is not None:
-        found["numpy"] = lambda: [str(part) for part in numpy.get_state()]
-    if (torch := sys.modules.get("torch")) is not None:
-        found["torch"] = lambda: torch.get_rng_state().numpy().tobytes()
-    return found
-
-
 def _chance() -> dict[str, Any]:
-    return {name: state() for name, state in _sources_of_chance().items()}
-
-
-def _chance_of(names: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: state() for name, state in _sources_of_chance().items() if name in names}
+    found: dict[str, Any] = {"random": random.getstate()}
+    if (numpy := sys.modules.get("numpy.random")) is not None:
+        found["numpy"] = [str(part) for part in numpy.get_state()]
+    if (torch := sys.modules.get("torch")) is not None:
+        found["torch"] = torch.get_rng_state().numpy().tobytes()
+    return found
 
 
 @contextmanager

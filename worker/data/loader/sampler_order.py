@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import copy
 import itertools
-import random
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -21,6 +20,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from reknit.core.errors import UsageError
 from reknit.core.samples.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
 from reknit.worker.data import content_digest, script_random_generators
+from reknit.worker.data.batches import random_numbers_kept
 
 _KEPT = 2
 """Epochs whose order is kept: the present one, and the one before for those that still come to its end."""
@@ -88,7 +88,7 @@ class SamplerOrder:
         known = self._epochs.get(epoch)
         if known is not None:
             return known
-        with _random_numbers_kept():
+        with random_numbers_kept():
             batches = self._stretch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
@@ -121,7 +121,7 @@ class SamplerOrder:
 
     def _goes_on(self) -> bool:
         most = _ENDLESS * self._samples + 1000
-        with _random_numbers_kept():
+        with random_numbers_kept():
             self._seed_all(0)
             given = itertools.islice(_copy(self._sampler), most)
             if self._size is None:
@@ -228,14 +228,3 @@ def _copy(sampler: Any) -> Any:
         return copy.deepcopy(sampler, memo)
     except Exception:  # noqa: BLE001 - it holds a file, say: then it is gone through itself
         return copy.copy(sampler)
-
-
-@contextmanager
-def _random_numbers_kept() -> Iterator[None]:
-    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
-    try:
-        yield
-    finally:
-        torch.set_rng_state(states[0])
-        np.random.set_state(states[1])
-        random.setstate(states[2])

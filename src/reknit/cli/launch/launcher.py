@@ -22,10 +22,11 @@ from reknit.cli import process_supervisor
 from reknit.cli.control_plane import Plane
 from reknit.cli.job_reader import LIVES, answering, run_service
 from reknit.cli.output import Colour, Screen
+from reknit.core.background_tasks import Tasks
 from reknit.core.bus.bus import Bus
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError, RunFailed, Unauthorized, UsageError
 from reknit.core.events import DrainAsked, JobFinished
-from reknit.core.settings.home import Home, JobFolder, Mark, NodeRun
+from reknit.core.settings.home import JobFolder, Mark, NodeRun
 from reknit.core.settings.settings import usable_cores
 from reknit.core.telemetry import environment
 
@@ -55,9 +56,8 @@ _TELLS_THE_END = ("job", "node", "worker", "world", "checkpoint")
 class Launch:
     """One run of this process's own."""
 
-    def __init__(self, order: Order, home: Home, folder: JobFolder, plane_at: PlaneAt, screen: Screen) -> None:
+    def __init__(self, order: Order, folder: JobFolder, plane_at: PlaneAt, screen: Screen) -> None:
         self._order = order
-        self._home = home
         self._folder = folder
         self._at = plane_at
         self._screen = screen
@@ -75,7 +75,7 @@ class Launch:
         self._foretold = False  # that was said before a signal came
         self._signals: list[int] = []
         self._work: asyncio.Task[str] | None = None
-        self._beside: list[asyncio.Task[None]] = []
+        self._beside = Tasks()
         self._claims = contextlib.ExitStack()
         self._fatal = ""
         self._refused = 0
@@ -139,10 +139,10 @@ class Launch:
         self._seen.live = True
         await self._seen.feel(bus)
         await self._plane.serve(bus)
-        self._beside.append(asyncio.create_task(self._plane.watch(bus, self._note)))
+        self._beside.start(self._plane.watch(bus, self._note))
         if self._hosts is not None:
-            self._beside.append(asyncio.create_task(self._hosts.tell(bus, self._seen, self._address)))
-        self._beside.append(asyncio.create_task(self._heed_notice()))
+            self._beside.start(self._hosts.tell(bus, self._seen, self._address))
+        self._beside.start(self._heed_notice())
         if not self._signals:
             agent = agent_command.program(
                 self._order,
@@ -331,9 +331,7 @@ class Launch:
             await asyncio.sleep(0.02)
 
     async def _end_all(self) -> None:
-        for task in self._beside:
-            task.cancel()
-        await asyncio.gather(*self._beside, return_exceptions=True)
+        await self._beside.stop()
         bus = self._bus
         if bus is not None:
             with contextlib.suppress(ReknitError):
@@ -369,12 +367,10 @@ class Launch:
             self._work.cancel()
 
     def _noticed(self, notice: process_supervisor.Notice) -> None:
-        if notice.what == "died":
+        if notice.what in {"died", "given up"}:
             self._say(str(notice), True)
-        elif notice.what == "given up":
-            self._say(str(notice), True)
-            if notice.name in {AGENT, "membership"}:
-                self._fatal = str(notice)
+        if notice.what == "given up" and notice.name in {AGENT, "membership"}:
+            self._fatal = str(notice)
         if notice.what == "started" and self._seen.live:
             self._note()
 

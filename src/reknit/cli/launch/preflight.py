@@ -17,6 +17,7 @@ from reknit.core.checkpoint.local_copies import PRIVATE, folder_here
 from reknit.core.checkpoint.object_store import ObjectPath
 from reknit.core.checkpoint.storage_interface import is_address
 from reknit.core.errors import StoreUnreachable, UsageError
+from reknit.core.wording import counted
 
 _PROBE = 4096  # bytes that are written to see that there is room
 _STORE_PATIENCE = 5.0  # seconds in which an object store has to answer
@@ -146,7 +147,7 @@ def crowded(workers: int, cores: int, available: int) -> str:
         return ""
     room = f", {_size(available)} are free" if available else ""
     return (
-        f"{workers} workers on {cores} core{'' if cores == 1 else 's'}: "
+        f"{workers} workers on {counted(cores, 'core')}: "
         f"they take about {_size(need)} before any model{room}"
         + ("; they share the cores, so more of them do not train faster" if many else "")
         + " (--nproc-per-node auto: one a core)"

@@ -9,6 +9,7 @@ docs/architecture.md.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
@@ -261,9 +262,7 @@ def first_difference(theirs: JobSubmitted, mine: JobSubmitted) -> str:
     """The first thing in which two submissions of one job differ, in words; empty if they fit."""
     if _base(theirs.script) != _base(mine.script):
         return f"script: {_base(theirs.script)} there, {_base(mine.script)} here"
-    for i in range(max(len(theirs.args), len(mine.args))):
-        there = theirs.args[i] if i < len(theirs.args) else None
-        here = mine.args[i] if i < len(mine.args) else None
+    for i, (there, here) in enumerate(itertools.zip_longest(theirs.args, mine.args)):
         if there != here:
             said = ["nothing" if arg is None else repr(arg) for arg in (there, here)]
             return f"argument {i + 1} of the script: {said[0]} there, {said[1]} here"

@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from reknit.core import log, telemetry
+from reknit.core.background_tasks import Tasks
 from reknit.core.bus.bus import Bus, Received
 from reknit.core.errors import ReknitError
 from reknit.core.events import AnyPulse, JobFinished, JobSubmitted
@@ -61,7 +62,6 @@ S = TypeVar("S")
 @dataclass(slots=True)
 class _Job(Generic[S]):
     state: S
-    seq: int = 0
     run: str = ""
     ended: float = 0.0  # when the newest event after job.finished was heard, 0: it runs
     said: str = ""
@@ -87,7 +87,7 @@ class Service(Generic[S]):
     act: Callable[[Bus, str, Any], Awaitable[None]] | None = None
     span: str = "decide"  # each publication that belongs to a trace is a span `<name>.<span>` in it
     # what else it has (a page, more answers): entered once the bus is connected, left at the end
-    beside: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[None]] | None = None
+    beside: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
 
 
 async def run_service(service: Service[S]) -> None:
@@ -159,6 +159,7 @@ class Runner(Generic[S]):
         self._jobs: dict[str, _Job[S]] = {}
         self._live = False
         self._seq = 0
+        self._tasks = Tasks()
         self.about: dict[str, Any] = {}  # what the service adds to its answer to a ping
         self._errors: Counter[str] = Counter()
         self._failed_at = -math.inf
@@ -187,28 +188,19 @@ class Runner(Generic[S]):
     async def run(self, ended: asyncio.Event) -> None:
         """Serve until `ended` is set; what is under way then gets a moment to end."""
         await self._bus.serve(answers_as(self._service.name), PING, self._answer_ping)
-        publishing = asyncio.create_task(self._publications.run(), name="publish")
-        starting = asyncio.create_task(self._begin(), name="begin")
-        ending = asyncio.create_task(ended.wait())
-        ticking: asyncio.Task[None] | None = None
-        measuring: asyncio.Task[None] | None = None
-        try:
+        async with self._tasks:
+            self._tasks.start(self._publications.run())
+            starting, ending = self._tasks.start(self._begin()), self._tasks.start(ended.wait())
             await asyncio.wait({starting, ending}, return_when=asyncio.FIRST_COMPLETED)
             if starting.done():
                 starting.result()
-                ticking = asyncio.create_task(self._tick_on(self._service.tick), name="tick")
-                measuring = asyncio.create_task(self._measure_on(), name="measure")
+                self._tasks.start(self._tick_on(self._service.tick))
+                self._tasks.start(self._measure_on())
                 self._log.info("ready", jobs=len(self._jobs), seq=self._seq)
             await ending
             starting.cancel()
             self._live = False
             await self._last_words()
-        finally:
-            workers = (job.worker for job in self._jobs.values())
-            tasks = [task for task in (publishing, ticking, measuring, starting, ending, *workers) if task is not None]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _begin(self) -> None:
         await self._bus.follow(self._on_event)
@@ -226,7 +218,6 @@ class Runner(Generic[S]):
         self._tell(told)
         job = self._jobs.get(received.job)
         if job is not None:
-            job.seq = received.seq
             event, over = received.event, bool(job.ended)
             if isinstance(event, JobSubmitted) and lifecycle.begins(event, job.run, over=over):
                 job.run, job.ended = event.run, 0.0
@@ -319,7 +310,7 @@ class Runner(Generic[S]):
         job.pending.add(action)
         job.actions.put_nowait(action)
         if job.worker is None:
-            job.worker = asyncio.create_task(self._act_on(name, job), name=f"act-{name}")
+            job.worker = self._tasks.start(self._act_on(name, job))
         return True
 
     async def _act_on(self, name: str, job: _Job[S]) -> None:

@@ -148,26 +148,20 @@ class ControlFolder:
 
         The lock is the kernel's and ends with the process, however that dies.
         """
-        fd = os.open(self.path / "control.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with _lock_file(self.path / "control.lock") as fd:
             mine = lock(fd, wait)
             if mine:
                 os.truncate(fd, 0)
                 os.pwrite(fd, f"{who} {os.getpid()}".encode(), 0)
             yield mine
-        finally:
-            os.close(fd)
 
     @property
     def controlled(self) -> bool:
         """True while some process holds the control of this store (and so runs its broker)."""
         if not (self.path / "control.lock").is_file():
             return False
-        fd = os.open(self.path / "control.lock", os.O_RDWR | os.O_CLOEXEC)
-        try:
+        with _lock_file(self.path / "control.lock") as fd:
             return not lock(fd)
-        finally:
-            os.close(fd)
 
     def holder(self) -> str:
         """Who held the control last: `<what> <pid>`."""
@@ -216,11 +210,8 @@ class JobFolder(ControlFolder):
         """Hold a node's name among the launchers of this machine; yields False if another one has it."""
         folder = self.path / "nodes"
         folder.mkdir(mode=0o700, exist_ok=True)
-        fd = os.open(folder / f"{node}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with _lock_file(folder / f"{node}.lock") as fd:
             yield lock(fd)
-        finally:
-            os.close(fd)
 
     def claimed(self) -> set[str]:
         """Names of nodes that launchers of this machine hold now."""
@@ -244,8 +235,7 @@ class JobFolder(ControlFolder):
 
     def note(self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = "") -> None:
         """Enter a node into run.json, or take it out (None) with how the run ended; others may do so meanwhile."""
-        fd = os.open(self.path / "run.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with _lock_file(self.path / "run.lock") as fd:
             fcntl.flock(fd, fcntl.LOCK_EX)
             before = self.runs()
             nodes = {n: r for n, r in before.nodes.items() if n != name and r.launcher.alive}
@@ -254,8 +244,6 @@ class JobFolder(ControlFolder):
             where = checkpoint_dir or before.checkpoint_dir
             file = RunFile(job=self.name, nodes=nodes, checkpoint_dir=where, ended=ended)
             write_private(self.run_file, to_json(file, indent=2))
-        finally:
-            os.close(fd)
 
     @property
     def running(self) -> bool:
@@ -308,6 +296,15 @@ class Home:
         except OSError:
             return []
         return sorted(found, key=lambda job: (not job.running, -job.used, job.name))
+
+
+@contextlib.contextmanager
+def _lock_file(path: Path) -> Iterator[int]:
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def lock(fd: int, wait: float = 0.0) -> bool:

@@ -16,7 +16,9 @@ from . import scaling_goal
 
 AUTO = 0  # `nproc_per_node` of this value: as many workers as this process may use cores
 
-Parse = Callable[[Any], Any]  # takes what a flag, the environment or a file says and returns the value; raises `Unfit`
+Parse = Callable[
+    [Any], Any
+]  # takes what a flag, the environment or a file says and returns the value, or raises why not
 
 
 MOST = 2**31 - 1  # largest whole number that is taken: what is beyond it is a slip, and would not travel
@@ -219,23 +221,14 @@ def several(value: Any) -> list[str]:
 
 def labels_text(value: Any) -> str:
     """Labels, as `core.discovery.labels` writes them."""
-    try:
-        return labels.text_of(labels.parse(value if isinstance(value, dict) else several(value)))
-    except UsageError as error:
-        raise Named(f"cannot be used: {error}") from None
+    return labels.text_of(labels.parse(value if isinstance(value, dict) else several(value)))
 
 
 def goal_text(value: Any) -> str:
     """A goal of the number of workers, as `core.settings.scaling_goal` writes it."""
-    try:
-        return scaling_goal.text_of(scaling_goal.parse(",".join(several(value))))
-    except UsageError as error:
-        raise Named(f"cannot be used: {error}") from None
+    return scaling_goal.text_of(scaling_goal.parse(",".join(several(value))))
 
 
 def source_text(value: Any) -> str:
     """Where a list of hosts is."""
-    try:
-        return str(source_of(text(value))) if value else ""
-    except UsageError as error:
-        raise Named(f"cannot be used: {error}") from None
+    return str(source_of(text(value))) if value else ""

@@ -99,6 +99,8 @@ def _raw(
 def _parsed(name: str, raw: Any, source: str) -> Any:
     try:
         return about(name).metadata["parse"](raw)
+    except UsageError as error:
+        raise UsageError(f"{name} cannot be used: {error} (from {source})", hint=doc_of(name)) from None
     except kinds.Unfit as error:
         said = ", ".join(map(str, raw)) if isinstance(raw, list | tuple) else raw
         instead = "" if isinstance(error, kinds.Named) else f", not {said!r}"

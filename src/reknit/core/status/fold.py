@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping
-from typing import TypeVar
+from collections.abc import Iterable
 
 from reknit.core.checkpoint.manifest import last_checkpoint_id, run_of
 from reknit.core.events import (
@@ -42,9 +41,6 @@ from .nodes import seen, with_node
 from .status import MOST_LOSSES, Node, Saving, Status, finite
 from .workers import WorkerTold, with_worker, with_world
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 
 def see(status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0) -> Status:
     """Take in one event of the log, heard at `now` (monotonic) and said at `wall` (seconds since the epoch).
@@ -70,7 +66,7 @@ def _see(  # noqa: C901, PLR0911, PLR0912 - one line a kind
         case JobStopAsked():
             return change(status, stopping=event.reason or "asked to stop")
         case JobInexact() if event.run == status.run:
-            return change(status, inexact=_with(status.inexact, event.worker, event.difference))
+            return change(status, inexact={**status.inexact, event.worker: event.difference})
         case JobFinished() if lifecycle.ends(event, status.run, over=over):
             return change(status, finished=event, lost={}, apart=frozenset())
         case AgentJoined() | AgentLeft() | NodeHeld():
@@ -130,10 +126,6 @@ def _furthest(status: Status, pulse: WorkerPulse, now: float) -> Status:
     return status
 
 
-def _with(table: Mapping[K, V], key: K, value: V) -> dict[K, V]:
-    return {**table, key: value}
-
-
 def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
     return Status(
         status.job,
@@ -156,7 +148,7 @@ def _restored(status: Status, event: CheckpointRestored) -> Status:
     role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
     workers = status.workers
     if worker is not None and role is not None and worker.state == "learning":
-        workers = _with(workers, event.worker, dataclasses.replace(worker, state=role, current=True))
+        workers = {**workers, event.worker: dataclasses.replace(worker, state=role, current=True)}
     losses = tuple(point for point in status.losses if point[0] < event.step)
     saving = dataclasses.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
     return dataclasses.replace(

@@ -25,7 +25,6 @@ from reknit.core.events import (
     ShardsPlanned,
     Terms,
     WorkerExited,
-    WorkerFailed,
     WorkerPulse,
     WorldChanged,
 )
@@ -61,7 +60,6 @@ class Worker:
     heard: float | None = None  # monotonic seconds of the newest heartbeat, None: never
     since: float = 0.0  # monotonic seconds since when this incarnation is known
     exit: WorkerExited | None = None
-    failure: WorkerFailed | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -81,7 +81,7 @@ def _told(worker: Worker, event: WorkerTold) -> Worker:  # noqa: PLR0911 - one r
             state = "finished" if ended_well(event) and worker.state != "lost" else "dead"
             return change(worker, node=event.node, state=state, note=exit_in_words(event), exit=event, stuck="")
         case WorkerFailed():
-            return change(worker, note=last_line(event), failure=event)
+            return change(worker, note=last_line(event))
         case WorkerLeaving():
             return change(worker, state="leaving", note=event.reason)
         case WorkerFinished():

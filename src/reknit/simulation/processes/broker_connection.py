@@ -118,7 +118,7 @@ class Link:
             delay = network.segment(self.host, _HOST) + network.segment(_HOST, self.host)
             self._clock.after(delay, self._opened)
         else:
-            self._clock.after(_AGAIN[0] + (_AGAIN[1] - _AGAIN[0]) * self._random.random(), self.open)
+            self._clock.after(self._random.uniform(*_AGAIN), self.open)
 
     def _opened(self) -> None:
         if self._ended or self.client_id:

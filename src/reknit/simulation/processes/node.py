@@ -89,7 +89,6 @@ class Node:
         self._link: Link | None = None
         self._incarnation = 0
         self._started = 0
-        self._epoch = 0
         self._timer = math.inf
         self._socket: list[tuple[Packet, Address]] = []
 
@@ -147,7 +146,7 @@ class Node:
         if at_once:
             worker.start(at_once=True)
         else:
-            self.clock.after(START[0] + (START[1] - START[0]) * self._random.random(), self._up, worker)
+            self.clock.after(self._random.uniform(*START), self._up, worker)
 
     def _up(self, worker: Worker) -> None:
         if worker.lives:
@@ -227,8 +226,7 @@ class Node:
     # -------------------------------------------------------------------------------------------------------- gossip
 
     def _gossip_begins(self, roster: Roster | None) -> None:
-        self._epoch = self.boots  # as the log orders the arrivals of a name
-        me = Self(self.name, self._epoch, self.address)
+        me = Self(self.name, self.boots, self.address)  # as the log orders the arrivals of a name
         seed = self._random.getrandbits(48)
         seeds = () if roster is not None else self._cluster.doors(self)
         self.gossip = Gossip(me, preset=self._cluster.preset, seed=seed, now=self.clock.now, seeds=seeds, roster=roster)
@@ -245,9 +243,7 @@ class Node:
         elif self.starved is None:
             self._take(packet, source)
         else:
-            least, most = self.starved
-            late = least + (most - least) * self._random.random()
-            self.clock.after(late, self._read_late, packet, source, self.boots)
+            self.clock.after(self._random.uniform(*self.starved), self._read_late, packet, source, self.boots)
 
     def _read_late(self, packet: Packet, source: Address, boots: int) -> None:
         if boots == self.boots and self.up:
@@ -260,9 +256,7 @@ class Node:
         gossip = self.gossip
         if gossip is not None:
             gossip.on_packet(self.clock.now, packet, source)
-            if gossip.due() <= self.clock.now:
-                gossip.on_timer(self.clock.now)
-            self._after()
+            self._drive_timer()
 
     def _on_timer(self, life: int, when: float) -> None:
         if life != self.boots or when != self._timer or not self.up:

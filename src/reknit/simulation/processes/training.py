@@ -34,11 +34,6 @@ class Training:
         self._since = 0.0
 
     @property
-    def members(self) -> frozenset[Life]:
-        """Lives in the newest world."""
-        return self._members
-
-    @property
     def step(self) -> int:
         """Steps committed."""
         seconds = self._stepped + (0.0 if self.halted is not None else self._clock.now - self._since)

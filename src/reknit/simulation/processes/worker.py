@@ -101,7 +101,7 @@ class Worker:
             client_id=self.link.client_id,
         )
         self.link.post(event, f"registered/{self.name}/{self.incarnation}/{self._times}")
-        self._clock.after(LEARN[0] + (LEARN[1] - LEARN[0]) * self._random.random(), self._learn, self._times)
+        self._clock.after(self._random.uniform(*LEARN), self._learn, self._times)
 
     # ---------------------------------------------------------------------------------------------------- its worlds
 

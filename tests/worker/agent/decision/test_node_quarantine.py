@@ -29,7 +29,6 @@ def test_nothing_is_started_until_it_is_over_and_who_lives_goes_on() -> None:
     node.tick(59.0)
     assert forked(node) == []
     assert [place.phase for place in node.state.places] == ["alive", "waiting"]
-    assert node.state.held_why == "3 failed"
     node.tick(1.0)
     assert forked(node) == ["w0-1"]
     assert any("not kept out any more" in said.text for said in node.all(Say))

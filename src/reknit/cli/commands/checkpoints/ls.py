@@ -14,20 +14,19 @@ from reknit.core.checkpoint.manifest import Listed, verify
 from reknit.core.errors import CheckpointError
 from reknit.core.wording import sized
 
-from .checkpoint_argument import FolderFlag, place_of
+from .checkpoint_argument import Finder, of_job
 
 
 @verb
+@of_job
 def ls(
+    place: Finder,
     *,
-    job: options.JobFlag = None,
-    nats: options.NatsFlag = None,
-    checkpoint_dir: FolderFlag = None,
     check: Annotated[bool, typer.Option("--verify", help="Read every file and compare its hash.")] = False,
     as_json: options.JsonFlag = False,
 ) -> int:
     """List the checkpoints of a job, the newest first; with --verify exit code 1 if one is damaged."""
-    folder, name = place_of(options.settings(job=job, nats=nats, checkpoint_dir=checkpoint_dir))
+    folder, name = place()
     rows = [_row(listed, check=check) for listed in list_checkpoints(folder, name) if not listed.foreign]
     if as_json:
         output.document(rows)

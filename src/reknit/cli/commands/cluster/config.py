@@ -16,11 +16,6 @@ group = typer.Typer(no_args_is_help=True, help="Settings.", rich_markup_mode=Non
 app.add_typer(group, name="config")
 
 
-@group.callback()
-def _config() -> None:
-    """Settings."""
-
-
 @group.command("show")
 @verb
 def show(*, as_json: options.JsonFlag = False) -> None:

@@ -131,7 +131,7 @@ def _short(name: str, value: Any) -> str:
         return f"({'; '.join(e['about'] + ' ' + e['source'] for e in value)})"
     if isinstance(value, float):
         return f"{value:.4g}"
-    text = str(value) if not isinstance(value, str) else value
+    text = str(value)
     text = " | ".join(line.strip() for line in text.splitlines()) if "\n" in text else text
     text = text if len(text) <= _LONG else text[: _LONG - 1] + "…"
     return repr(text) if " " in text and isinstance(value, str) else text

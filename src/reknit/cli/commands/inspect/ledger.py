@@ -32,11 +32,6 @@ class Steps:
     ranges: list[Range]
 
 
-@group.callback()
-def _ledger() -> None:
-    """The record of committed steps."""
-
-
 @group.command("verify")
 @verb
 def verify(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> int:

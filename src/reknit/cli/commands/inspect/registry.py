@@ -19,11 +19,6 @@ group = typer.Typer(no_args_is_help=True, help="Services, and how well they are.
 app.add_typer(group, name="registry")
 
 
-@group.callback()
-def _registry() -> None:
-    """Services, and how well they are."""
-
-
 @group.command("ls")
 @verb
 def ls(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:

@@ -31,13 +31,7 @@ NameArgument = Annotated[str, typer.Argument(metavar="LEASE", help="Name of the 
 def ls(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:
     """Say of each lease how many shards are done, held, free and set aside."""
     name, known = look_at(options.settings(job=job, nats=nats), _leases)
-    rows = progress_of(known)
-    if as_json:
-        output.document(rows)
-    elif rows:
-        output.table(tuple(rows[0]), [tuple(row.values()) for row in rows])
-    else:
-        output.note(f"job {name} has no leases")
+    _tell(progress_of(known), f"job {name} has no leases", as_json=as_json)
 
 
 @group.command("show")
@@ -51,13 +45,16 @@ def show(
 ) -> None:
     """List the shards of a lease that are held, have failed or were set aside, with the reason."""
     name, known = look_at(options.settings(job=job, nats=nats), _leases)
-    rows = _rows(_named(known, lease, name))
+    _tell(_rows(_named(known, lease, name)), f"no shard of lease {lease} is held, and none has failed", as_json=as_json)
+
+
+def _tell(rows: list[dict[str, Any]], if_none: str, *, as_json: bool) -> None:
     if as_json:
         output.document(rows)
     elif rows:
         output.table(tuple(rows[0]), [tuple(row.values()) for row in rows])
     else:
-        output.note(f"no shard of lease {lease} is held, and none has failed")
+        output.note(if_none)
 
 
 @group.command("requeue")

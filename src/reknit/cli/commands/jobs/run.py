@@ -83,7 +83,7 @@ def run(
     screen = output.Screen()
     begun = False
     try:
-        launch = Launch(order_of(settings, found, folder.name, folder, key), home, folder, at, screen)
+        launch = Launch(order_of(settings, found, folder.name, folder, key), folder, at, screen)
         try:
             return asyncio.run(launch.run())
         finally:

@@ -119,10 +119,7 @@ def _failure(ending: Ending) -> list[tuple[str, Colour]]:
         by_worker = Counter(failure.worker for failure in (root, *same)).most_common()
         told = some([f"{worker} ({times})" for worker, times in by_worker], _MOST_FOLLOW_UPS)
         shown.append((f"  {len(same) + 1} times in all: {told}", ""))
-    rest: dict[str, int] = {}
-    for failure in (f for f in follow_ups if f.what != root.what):
-        said = f"{_where(failure)}: {failure.what}"
-        rest[said] = rest.get(said, 0) + 1
+    rest = Counter(f"{_where(f)}: {f.what}" for f in follow_ups if f.what != root.what)
     for said, times in list(rest.items())[:_MOST_FOLLOW_UPS]:
         shown.append((f"  then: {said}" + (f" ({times} times)" if times > 1 else ""), "dim"))
     if len(rest) > _MOST_FOLLOW_UPS:
