@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from reknit.core.atomic_file import sync_directory
-from reknit.core.checkpoint.commit_order import claim
+from reknit.core.checkpoint.commit_numbers_in_store import claim
 from reknit.core.checkpoint.delete import delete, remove_directory, tidy
 from reknit.core.checkpoint.manifest import (
     MANIFEST,

@@ -13,8 +13,8 @@ from reknit.core.status.status import Key, Status
 from .alerts.lifecycle import Book
 from .history.job_history import History
 from .notifications.silencing import Muted
-from .signs.scalings import Scalings
 from .signs.signs import Signs
+from .signs.speeds_and_last_scaling import Scalings
 from .totals import Totals
 from .unresolved_failures import Incidents
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.checkpoint.commit_order import REMEMBERED, claim
+from reknit.core.checkpoint.commit_numbers_in_store import REMEMBERED, claim
 from reknit.core.checkpoint.find_by_name import find
 from reknit.core.checkpoint.local_copies import (
     fetch,

@@ -11,8 +11,8 @@ from reknit.cli.commands.inspect import trace
 from reknit.cli.find_or_start_broker import given
 from reknit.cli.launch import local_addresses
 from reknit.cli.launch.enter_job import size, workers_of
+from reknit.cli.launch.find_script import find
 from reknit.cli.launch.run_spec import job_name
-from reknit.cli.launch.script import find
 from reknit.core.errors import UsageError
 from reknit.core.events import JobSubmitted
 from reknit.core.settings.child_process_env import Endpoint

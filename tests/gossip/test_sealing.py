@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.core.errors import WireError
-from reknit.gossip.members.agreed_members import PARTS
+from reknit.gossip.members.roster_and_observer_rings import PARTS
 from reknit.gossip.members.rumour import Rumour
 from reknit.gossip.packets.codec import MOST, SEAL, Rejected, Seal
 from reknit.gossip.packets.message import Ack, Ask, Nack, Packet, Ping, Sync

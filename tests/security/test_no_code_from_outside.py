@@ -15,8 +15,8 @@ from reknit.core import msgpack_codec
 from reknit.core.atomic_file import own_directory
 from reknit.core.errors import StateError, UsageError, WireError
 from reknit.formats import export, non_tensor_codec
+from reknit.formats.find_weight_files import weight_files
 from reknit.formats.read_weights import read_weights
-from reknit.formats.weight_files import weight_files
 from reknit.services.monitor.providers.provision import Provision
 from reknit.worker.ring import buffer_schema
 from reknit.worker.torchrun_script.collectives import object_bytes

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from reknit.core.events import Member, Terms, WorldChanged
-from reknit.core.run.ring_repair import Death, left_out, name_in_ring
+from reknit.core.run.ring_repair_without_broker import Death, left_out, name_in_ring
 from reknit.core.samples.sample_order import course_of
 from reknit.core.settings.child_process_env import Endpoint, WorkerContext
 from reknit.worker.events.event_sink import Outlet

@@ -36,7 +36,7 @@ if __name__ == "__main__":
 
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
     from reknit.cli.commands.inspect import trace
-    from reknit.cli.launch import cloud_notices
+    from reknit.cli.launch import parse_cloud_notices
     from reknit.core import msgpack_codec as codec
     from reknit.core.bus.envelope import opened
     from reknit.core.checkpoint import manifest, restore
@@ -47,7 +47,7 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.core.nats_connection import stored_message
     from reknit.core.security import authority, key_file
     from reknit.core.settings import home, resolve, scaling_goal
-    from reknit.formats import state_dicts, weight_files
+    from reknit.formats import find_weight_files, state_dicts
     from reknit.gossip.packets.codec import Seal
     from reknit.gossip.packets.message import Packet
     from reknit.services.monitor.page_server import actions
@@ -206,7 +206,7 @@ for url, answer in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
 }.items():
-    add(url, lambda data, url=url: cloud_notices.notice(url, text(data), "m"), answer, raises=MALFORMED)
+    add(url, lambda data, url=url: parse_cloud_notices.notice(url, text(data), "m"), answer, raises=MALFORMED)
 
 # --------------------------------------------------------------------------------------------------------- from disks
 
@@ -255,7 +255,7 @@ def key(data: bytes) -> None:
 
 
 def weights_index(data: bytes) -> None:
-    found = weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
+    found = find_weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
     assert all(".." not in part.relative_to(FOLDER).parts for part in found)
 
 

@@ -3,5 +3,5 @@
 `app.py` is the only asyncio; the processes between it and the workers:
 
     agent ── orphan guard (sweeps when the agent dies) ── forkserver (torch imported) ── workers
-                                                      └─ script_forkserver (its imports too) ── workers
+                                                      └─ preloading_forkserver (its imports too) ── workers
 """

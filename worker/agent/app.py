@@ -25,14 +25,14 @@ from reknit.worker.state.node_memory import NodeMemory
 
 from . import procfs
 from .cleanup.dead_worker_processes import Remains
-from .cluster import health, name_conflict, worker_output
+from .cluster import http_probes, name_conflict, worker_output
 from .cluster.bandwidth import Bandwidth
 from .cluster.contact import Contact
 from .cluster.death_notices import DeathNotices
-from .cluster.event_publisher import Telling
 from .cluster.gossiping import Gossiping
 from .cluster.log_memory import Remembered, remember
 from .cluster.lost_log import put_back
+from .cluster.worker_traces import Telling
 from .decision.actions import Action, AskToLeave, End, Fork, Kill, Post, Say, Watch
 from .decision.decide import decide
 from .decision.inputs import Began, Dying, Forked, ForkFailed, Heard, Input, Signalled, Ticked
@@ -123,7 +123,7 @@ class Agent:
         """Connect, announce the node, and read the log up to there and beyond."""
         context = self._context
         if context.health_port:
-            self._tasks.start(health.serve(context.host, context.health_port, lambda: self._state, self._say))
+            self._tasks.start(http_probes.serve(context.host, context.health_port, lambda: self._state, self._say))
         bus = await Bus.connect(context.endpoint, source=f"agent/{context.node}")
         self._bus = bus
         await name_conflict.refuse_if_taken(bus, context.job, context.node, self._say)

@@ -8,7 +8,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from reknit.worker.agent.decision.stuck import Look
+from reknit.worker.agent.decision.detect_stopped_process import Look
 
 _PROC = Path("/proc")
 _CGROUP = Path("/sys/fs/cgroup")

@@ -14,8 +14,8 @@ import torch
 
 from reknit.core.errors import CheckpointError, StateError, UsageError
 from reknit.core.wording import some
+from reknit.formats.find_weight_files import weight_files
 from reknit.formats.read_weights import read_weights
-from reknit.formats.weight_files import weight_files
 from reknit.formats.weight_names import COUNT, Match, choose, match
 from reknit.worker.data.variables_in_scope import walk
 from reknit.worker.state.tracked import Tracked

@@ -1,4 +1,4 @@
-"""Takes an agent's word that a member is dead, which comes when no new world does (`core.run.ring_repair`)."""
+"""Takes an agent's word that a member is dead while no new world comes (`core.run.ring_repair_without_broker`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import socket
 
 from reknit.core import msgpack_codec
 from reknit.core.errors import WireError
-from reknit.core.run.ring_repair import PURPOSE, Death
+from reknit.core.run.ring_repair_without_broker import PURPOSE, Death
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.peer_server import SideServer
 from reknit.worker.links.link_pair import Neighbours

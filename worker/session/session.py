@@ -18,7 +18,7 @@ from reknit.worker.events.event_sink import Outlet
 from reknit.worker.gradient.accumulation import Accumulation
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.ring.majority_vote import Diverged
-from reknit.worker.script.untracked_variables import OwnVariables
+from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from reknit.worker.state.tracked import Merge, Tracked
 from reknit.worker.training_loop.run_parts import drain_soon
 from reknit.worker.training_loop.step_api import Step

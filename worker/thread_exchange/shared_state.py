@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Literal
 
 from reknit.core.events import Range, WorldChanged
-from reknit.core.run.ring_repair import Death, left_out
+from reknit.core.run.ring_repair_without_broker import Death, left_out
 from reknit.core.samples.sample_order import Course
 from reknit.core.settings.child_process_env import WorkerContext
 from reknit.worker.events.event_sink import Outlet

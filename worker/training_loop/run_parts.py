@@ -36,7 +36,7 @@ from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import Left
 from reknit.worker.process.flip_bit import Chaos
 from reknit.worker.script import untracked_trainers
-from reknit.worker.script.untracked_variables import OwnVariables
+from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from reknit.worker.script.value_snapshot import place
 from reknit.worker.state.tracked import ROUNDS, Tracked
 from reknit.worker.thread_exchange.thread_exchange import Exchange

@@ -18,7 +18,7 @@ from reknit.worker.data import script_random_generators
 from reknit.worker.process import script_misuse, sigterm
 from reknit.worker.process.failure import Left
 from reknit.worker.script import micro_batch_changes
-from reknit.worker.script.caught_errors import ErrorListener
+from reknit.worker.script.exception_listener import ErrorListener
 from reknit.worker.state.optimizer_metadata import added_already
 from reknit.worker.thread_exchange import next_task
 from reknit.worker.thread_exchange.copy_requests import StateCopy

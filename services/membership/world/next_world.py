@@ -22,7 +22,7 @@ from reknit.services.membership.state.view import Record, View, Worker
 
 from . import words
 from .candidates import at_the_door, is_suspect, joiners, joins_due, learning, outside, welcome
-from .planned_change import is_planned
+from .is_change_planned import is_planned
 from .quorum_and_size import booting, enough, may_begin, members_without, saves_first, status_of, targets
 
 BOOT = 60.0

@@ -8,7 +8,7 @@ import os
 from reknit.core.bus.bus import Bus
 from reknit.core.errors import ReknitError
 from reknit.core.settings.home import Home
-from reknit.core.settings.worker_log import newest_lines, service_of
+from reknit.core.settings.worker_log_tail import newest_lines, service_of
 from reknit.services.monitor.view import View
 
 PATIENCE = 1.5  # seconds for an agent to answer

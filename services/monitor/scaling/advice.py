@@ -12,7 +12,7 @@ from reknit.core.wording import counted
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.providers.provider import Wanted
 from reknit.services.monitor.rules.rule import Rule
-from reknit.services.monitor.signs.scalings import WORD
+from reknit.services.monitor.signs.speeds_and_last_scaling import WORD
 from reknit.services.monitor.view import View
 
 from .choose import Bounds, choose

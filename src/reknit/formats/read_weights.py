@@ -16,8 +16,8 @@ from reknit.core.checkpoint.local_copies import fetch
 from reknit.core.checkpoint.restore import read_checkpoint
 from reknit.core.errors import MALFORMED, UsageError
 
+from .find_weight_files import WeightFiles
 from .state_dicts import of_modules, state_dicts
-from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
 """Path of a group in the file (`model`; empty for the file itself) -> its tensors by name."""

@@ -27,7 +27,7 @@ from .detection.probing import Probing
 from .detection.silent_neighbours import Observing
 from .happening import Happening
 from .identity import Self
-from .members.agreed_members import Roster
+from .members.roster_and_observer_rings import Roster
 from .members.view import View
 from .packets.message import Ack, Ask, Nack, Packet, Ping
 from .packets.outgoing import Outgoing

@@ -9,7 +9,7 @@ from typing import Final
 
 from reknit.core.discovery.address import Address
 
-from .members.agreed_members import PARTS
+from .members.roster_and_observer_rings import PARTS
 from .members.rumour import Rumour
 from .packets.message import Ping, Sync
 from .packets.outgoing import Outgoing

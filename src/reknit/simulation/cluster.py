@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias
 from reknit.core.discovery.address import Address
 from reknit.core.events import JobSubmitted, WorldChanged
 from reknit.gossip.happening import Happening
-from reknit.gossip.members.agreed_members import Roster, shared
+from reknit.gossip.members.roster_and_observer_rings import Roster, shared
 from reknit.gossip.members.rumour import Rumour, State
 from reknit.gossip.packets.message import Packet
 from reknit.gossip.preset import TRAIN, Preset

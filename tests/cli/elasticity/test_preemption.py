@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.cli.launch.cloud_notices import CLOUDS, notice
+from reknit.cli.launch.parse_cloud_notices import CLOUDS, notice
 from reknit.cli.launch.preemption import Notices
 from reknit.core.errors import UsageError
 from support.launchers import Place

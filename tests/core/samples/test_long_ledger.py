@@ -17,7 +17,7 @@ from reknit.core.samples.committed_steps import Line
 from reknit.core.samples.exactly_once import Ledger, prove, read
 from reknit.core.samples.micro_batch_assignment import split
 from reknit.core.samples.sample_order import course_of
-from reknit.core.samples.sample_uses import Use, uses
+from reknit.core.samples.where_sample_was_used import Use, uses
 from support.services.history import chain_of, member, random_history, registered, world
 
 MIB = 1 << 20

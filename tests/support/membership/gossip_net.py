@@ -11,7 +11,7 @@ from reknit.core.discovery.address import Address
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self
-from reknit.gossip.members.agreed_members import Roster, shared
+from reknit.gossip.members.roster_and_observer_rings import Roster, shared
 from reknit.gossip.members.rumour import Rumour
 from reknit.gossip.packets.message import Packet
 from reknit.gossip.preset import TRAIN, Preset

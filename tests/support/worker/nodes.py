@@ -15,9 +15,9 @@ from reknit.core.events import (
 )
 from reknit.worker.agent.decision.actions import Action, Post
 from reknit.worker.agent.decision.decide import decide
+from reknit.worker.agent.decision.detect_stopped_process import Look
 from reknit.worker.agent.decision.inputs import Began, Dying, Exited, Forked, Heard, Input, Ticked
 from reknit.worker.agent.decision.state import Place, fresh
-from reknit.worker.agent.decision.stuck import Look
 from reknit.worker.agent.process.incarnation import next_incarnation
 
 T = TypeVar("T")

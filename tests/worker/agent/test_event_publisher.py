@@ -8,7 +8,7 @@ import pytest
 
 from reknit.core import telemetry
 from reknit.core.events import Event, JobFinished, Member, WorkerDying, WorkerExited, WorldChanged
-from reknit.worker.agent.cluster.event_publisher import Telling
+from reknit.worker.agent.cluster.worker_traces import Telling
 from reknit.worker.agent.decision.actions import Post
 
 
@@ -20,7 +20,7 @@ class Told:
         self.spans: list[tuple[str, str, str]] = []
         self.posted: list[str] = []
         self.roots: list[str] = []
-        monkeypatch.setattr("reknit.worker.agent.cluster.event_publisher._begun", self._begun)
+        monkeypatch.setattr("reknit.worker.agent.cluster.worker_traces._begun", self._begun)
         monkeypatch.setattr(telemetry, "add", self._add)
 
     def _begun(self, name: str, _about: object) -> str:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.cluster.health import answer
+from reknit.worker.agent.cluster.http_probes import answer
 from reknit.worker.agent.decision.state import Mode, Place, State
 
 MEMBER = Place("n-0", phase="alive", registered=True, member=True)

@@ -112,7 +112,7 @@ def test_what_a_worker_would_notice_is_left_out(tmp_path: Path, source: str, why
     (tmp_path / "utils.py").write_text("")
     program = """
         import os
-        from reknit.worker.agent.process import script_forkserver as it
+        from reknit.worker.agent.process import preloading_forkserver as it
         from reknit.worker.process.packages_to_preload import Imports, digest
         changed = {"SOME_HOME": digest("/x"), "LIBRARY": digest("1")}
         try:

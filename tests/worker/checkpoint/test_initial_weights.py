@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 from reknit.core.errors import CheckpointError, ReknitError, UsageError
-from reknit.formats.weight_files import weight_files
+from reknit.formats.find_weight_files import weight_files
 from reknit.worker.checkpoint.initial_weights import refuse_copies, take
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import save

@@ -11,7 +11,7 @@ import pytest
 from reknit.core.broker.nats_server import Broker
 from reknit.core.events import WorkerFailed
 from reknit.core.settings.child_process_env import Endpoint
-from reknit.worker.script.caught_errors import ErrorListener
+from reknit.worker.script.exception_listener import ErrorListener
 from support.crews import Crew, alone, until
 from support.scripts.catching import train
 

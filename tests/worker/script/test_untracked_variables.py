@@ -24,7 +24,7 @@ from reknit.core.settings.child_process_env import Endpoint
 from reknit.worker.process import script_misuse
 from reknit.worker.script import value_snapshot
 from reknit.worker.script.resolve_objects import Variable
-from reknit.worker.script.untracked_variables import OwnVariables
+from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from support.crews import Crew, alone, until
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import X, Y, net

@@ -12,7 +12,7 @@ from contextlib import suppress
 from reknit.core.settings.child_process_env import WORKER
 from reknit.worker.agent import procfs
 
-from .process_tree import Kin
+from .process_ownership import Kin
 
 _PATIENCE = 5.0
 _PAUSE = 0.005

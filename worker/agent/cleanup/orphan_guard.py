@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from reknit.core.prctl import adopt_orphans, die_with_parent
 from reknit.worker.agent.procfs import table
 
-from .process_tree import descendants
+from .process_ownership import descendants
 
 if TYPE_CHECKING:
     from .last_will_publisher import Executor

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from reknit.core import msgpack_codec
 from reknit.core.errors import ReknitError
 from reknit.core.events import Member, WorldChanged
-from reknit.core.run.ring_repair import PURPOSE, Death, left_out
+from reknit.core.run.ring_repair_without_broker import PURPOSE, Death, left_out
 from reknit.core.settings.child_process_env import RunContext
 from reknit.worker.joining import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls

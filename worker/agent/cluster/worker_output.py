@@ -6,7 +6,7 @@ import asyncio
 
 from reknit.core.bus.bus import Bus
 from reknit.core.events.subjects import valid_name
-from reknit.core.settings.worker_log import newest_lines, service_of
+from reknit.core.settings.worker_log_tail import newest_lines, service_of
 
 
 async def answer(bus: Bus, job: str, node: str, folder: str) -> None:

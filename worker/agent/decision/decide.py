@@ -29,9 +29,9 @@ from reknit.core.events import (
 
 from . import exits, membership_events, proactive_replacement, shutdown, starts_in_quarantine
 from .actions import Action, Decision, Fork, Post, Say
+from .detect_stopped_process import follow
 from .inputs import Began, Dying, Exited, Forked, ForkFailed, Heard, Input, Signalled, Ticked
 from .state import Place, State
-from .stuck import follow
 
 _AS_ASKED = "as asked"
 """Why a node leaves that got a signal."""

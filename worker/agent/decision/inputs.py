@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from reknit.core.events import Event
 
-from .stuck import Look
+from .detect_stopped_process import Look
 
 
 @dataclass(frozen=True, slots=True)

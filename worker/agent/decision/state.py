@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import Literal
 
-from .stuck import Stillness
+from .detect_stopped_process import Stillness
 
 Phase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
 """waiting: to be forked at `due`; forking; alive; ending: asked to leave, killed at `deadline`; killed: SIGKILL sent,
@@ -39,7 +39,7 @@ class Place:
     finished: bool = False  # this process left the step loop with the last step applied
     leaving: bool = False  # this process leaves politely, whoever asked it
     evicted_at: float | None = None  # monotonic second at which a newer world came without this living process
-    stillness: Stillness = field(default_factory=Stillness)  # see `stuck`
+    stillness: Stillness = field(default_factory=Stillness)  # see `detect_stopped_process`
     step: int = -1  # last step heard of, -1 for none
     successor: str = ""  # worker that takes its place: this one leaves once that is in the world
     refused: str = ""  # why the job does not let it in

@@ -25,7 +25,7 @@ from reknit.worker.agent.cleanup.orphan_guard import AGENT_PID, AGENT_SCRATCH, A
 from reknit.worker.process import packages_to_preload
 from reknit.worker.session import process_main
 
-from .start_script_forkserver import ImportsAhead
+from .start_preloading_forkserver import ImportsAhead
 
 _PRELOAD = "reknit.worker.agent.process.preload"
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from reknit.core import msgpack_codec
 from reknit.core.errors import UsageError
-from reknit.worker.script.untracked_variables import OwnVariables
+from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from reknit.worker.torchrun_script.loops.loop_steering import Around, Position
 
 from . import script_variables

@@ -24,7 +24,7 @@ from reknit.core.samples.sample_order import course_of
 from reknit.core.settings.home import JobFolder
 from reknit.core.status.describe_worker_counts import in_words
 from reknit.core.wording import counted
-from reknit.formats.weight_files import weight_files
+from reknit.formats.find_weight_files import weight_files
 
 from .preflight import checkpoint_dir_fault
 from .run_spec import Order, check_encryptable

@@ -13,7 +13,7 @@ from urllib.parse import urljoin
 
 from reknit.core.errors import MALFORMED, UsageError
 
-from . import cloud_notices
+from . import parse_cloud_notices
 
 EVERY = 2.0
 """Seconds between two looks; Google gives 30 of them in all."""
@@ -32,11 +32,11 @@ class Notices:
     """
 
     def __init__(self, file: str, url: str, say: Callable[[str, bool], None]) -> None:
-        if url not in cloud_notices.CLOUDS and not url.startswith(("http://", "https://")) and url:
-            words = ", ".join(cloud_notices.CLOUDS)
+        if url not in parse_cloud_notices.CLOUDS and not url.startswith(("http://", "https://")) and url:
+            words = ", ".join(parse_cloud_notices.CLOUDS)
             raise UsageError(f"--preempt-url {url} is no address", hint=f"http://…, or one of {words}")
         self._file = Path(file).expanduser().absolute() if file else None
-        self._urls = cloud_notices.CLOUDS.get(url, (url,) if url else ())
+        self._urls = parse_cloud_notices.CLOUDS.get(url, (url,) if url else ())
         self._say = say
         self._deaf: set[str] = set()
         self._machine = ""
@@ -66,9 +66,9 @@ class Notices:
 
     def _ask(self, url: str) -> str:
         try:
-            if cloud_notices.is_azure(url) and not self._machine:
+            if parse_cloud_notices.is_azure(url) and not self._machine:
                 self._machine = _get(urljoin(url, _AZURE_NAME))
-            said = cloud_notices.notice(url, answer, self._machine) if (answer := _get(url, _token(url))) else ""
+            said = parse_cloud_notices.notice(url, answer, self._machine) if (answer := _get(url, _token(url))) else ""
         except (OSError, HTTPException, *MALFORMED) as error:  # or odd answers
             if url not in self._deaf:
                 self._say(f"{url} does not answer as a metadata service: its notice would not be heard ({error})", True)
@@ -89,7 +89,7 @@ def _first_line(file: Path) -> str:
 
 def _token(url: str) -> Mapping[str, str]:
     """What AWS wants to be shown, asked for each time: one that is kept runs out."""
-    if not cloud_notices.is_aws(url):
+    if not parse_cloud_notices.is_aws(url):
         return {}
     token = _get(urljoin(url, "/latest/api/token"), {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
     return {"X-aws-ec2-metadata-token": token}

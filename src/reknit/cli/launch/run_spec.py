@@ -24,11 +24,11 @@ from reknit.core.settings import scaling_goal
 from reknit.core.settings.child_process_env import Endpoint
 from reknit.core.settings.home import Home, JobFolder, read_secret, secret_check
 from reknit.core.settings.settings import AUTO, NodeSettings, Settings, usable_cores
-from reknit.formats.weight_files import weight_files
+from reknit.formats.find_weight_files import weight_files
 
+from .find_script import Script
 from .local_addresses import check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir
-from .script import Script
 
 _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
 

@@ -26,7 +26,7 @@ from reknit.core.atomic_file import DurableFile
 from reknit.core.errors import MALFORMED, CheckpointError
 from reknit.core.events import Part, Terms
 
-from .commit_order import missed
+from .commit_numbers_in_store import missed
 from .storage_interface import Folder
 
 FORMAT = 1

@@ -12,7 +12,7 @@ import dataclasses
 import math
 from collections.abc import Collection, Iterable, Mapping
 
-from reknit.gossip.members.agreed_members import Roster
+from reknit.gossip.members.roster_and_observer_rings import Roster
 from reknit.gossip.members.rumour import Rumour
 from reknit.gossip.members.view import View
 from reknit.gossip.preset import Preset

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from reknit.core.discovery.address import Address
 
-from .agreed_members import PARTS, Roster, part_of, place_in, shared
+from .roster_and_observer_rings import PARTS, Roster, part_of, place_in, shared
 from .rumour import Rumour, State, newer
 
 REMEMBERED = 4096  # members held for dead whose addresses are kept, to knock at

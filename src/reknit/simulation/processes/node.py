@@ -16,7 +16,7 @@ from reknit.core.events import AgentJoined, NodePulse, WorkerDying, WorkerExited
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self
-from reknit.gossip.members.agreed_members import Roster
+from reknit.gossip.members.roster_and_observer_rings import Roster
 from reknit.gossip.packets.message import Packet
 from reknit.gossip.preset import Preset
 from reknit.simulation.clock import Clock

@@ -1,6 +1,6 @@
 """Who belongs to whom in a process table."""
 
-from reknit.worker.agent.cleanup.process_tree import Kin, descendants
+from reknit.worker.agent.cleanup.process_ownership import Kin, descendants
 from reknit.worker.agent.procfs import Entry
 
 GUARD, FORK, A, B = 10, 11, 20, 30

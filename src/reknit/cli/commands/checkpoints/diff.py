@@ -56,9 +56,9 @@ def _row(one: Difference) -> tuple[str, ...]:
 
 def _state(said: str, place: Finder) -> Any:
     from reknit.core.checkpoint.restore import read_checkpoint
+    from reknit.formats.find_weight_files import weight_files
     from reknit.formats.read_weights import read_weights
     from reknit.formats.state_dicts import state_dicts
-    from reknit.formats.weight_files import weight_files
 
     if Path(said).exists() and not said.isdecimal() and (found := weight_files(said)).form != "reknit":
         return read_weights(found)

@@ -15,7 +15,7 @@ from reknit.core.errors import UsageError
 from reknit.core.events import Range
 from reknit.core.samples import exactly_once
 from reknit.core.samples.committed_steps import Line
-from reknit.core.samples.sample_uses import Use, uses
+from reknit.core.samples.where_sample_was_used import Use, uses
 from reknit.core.settings.settings import Settings
 
 group = typer.Typer(no_args_is_help=True, help="The record of committed steps.", rich_markup_mode=None)

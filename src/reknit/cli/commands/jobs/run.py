@@ -11,7 +11,7 @@ import typer
 
 from reknit.cli import options, output
 from reknit.cli.app import app, verb
-from reknit.cli.launch.script import find
+from reknit.cli.launch.find_script import find
 from reknit.core.errors import UsageError
 from reknit.core.settings import socket_folder
 from reknit.core.settings.home import Home

@@ -1,4 +1,4 @@
-"""The agent's side of `script_forkserver`: starts it when it is known what the script imports."""
+"""The agent's side of `preloading_forkserver`: starts it when it is known what the script imports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from reknit.worker.agent import procfs
 from reknit.worker.process import packages_to_preload
 
-from . import script_forkserver
+from . import preloading_forkserver
 
 _WORTH = 50
 """Modules from which on it is worth a process of its own."""
@@ -59,7 +59,7 @@ class ImportsAhead:
         self._told, theirs = self._context.Pipe()
         try:
             process = self._context.Process(
-                target=script_forkserver.main,
+                target=preloading_forkserver.main,
                 args=(self._path, theirs, imports, self._without, _key()),
                 name="imports",
             )
@@ -79,7 +79,7 @@ class ImportsAhead:
         except (EOFError, OSError):
             self.again()
             return "the process that loads what the script imports has ended"
-        if told == script_forkserver.READY:
+        if told == preloading_forkserver.READY:
             self.address = self._path
             return ""
         packages, why = told
