@@ -84,5 +84,7 @@ def test_the_demo_tells_its_story_to_the_end(tmp_path: Path) -> None:
     story = json.loads(done.stdout)
     assert all(story["checks"].values())
     assert story["committed"]["after"] < story["replacement"]["active_after"]
+    for shared in tmp_path.glob("reknit-members-*"):  # all jobs of a user have one folder: it stays, and must be empty
+        shared.rmdir()
     left = [file for file in tmp_path.iterdir() if not file.name.startswith("torchinductor_")]  # a habit of torch
     assert not left, "the demo left something behind"
