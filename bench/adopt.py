@@ -99,9 +99,9 @@ def under_reknit(script: Public, clones: Path, folder: Path, *, kills: int, seed
     """
     home = folder / "home"
     home.mkdir()
-    changed = prepare(script, clones, home, script.epochs[0])
+    changed = prepare(script, clones, home, script.epochs)
     steps, draw = Steps(folder), random.Random(seed)
-    args = [word.format(epochs=script.epochs[0]) for word in script.args]
+    args = [word.format(epochs=script.epochs) for word in script.args]
     with Offspring() as offspring:
         flags = ["--slots", str(WORKERS), "--seed", "1", "--max-restarts", "1000", "--last-call", "60"]
         env = {**steps.env, **script.env}
@@ -192,9 +192,9 @@ def under_torchrun(script: Public, clones: Path, folder: Path) -> float:
     """
     home = folder / "home"
     home.mkdir()
-    prepare(script, clones, home, script.epochs[1])
+    prepare(script, clones, home, script.epochs)
     steps = Steps(folder)
-    args = [word.format(epochs=script.epochs[1]) for word in (*script.args, *script.for_torchrun)]
+    args = [word.format(epochs=script.epochs) for word in (*script.args, *script.for_torchrun)]
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(WORKERS)]
     with Offspring() as offspring:
         log = folder / "printed.log"
@@ -217,8 +217,8 @@ def measured(name: str, clones: Path, *, kills: int, seed: int) -> dict[str, Any
         for folder in folders:
             folder.mkdir()
         calm = under_reknit(script, clones, folders[0], kills=0, seed=seed)
-        killed = under_reknit(script, clones, folders[1], kills=kills, seed=seed)
         peer = under_torchrun(script, clones, folders[2])
+        killed = under_reknit(script, clones, folders[1], kills=kills, seed=seed)
     return {
         "script": name,
         "changed_lines": killed["changed_lines"],

@@ -36,7 +36,7 @@ class Public:
     Attributes:
         repository, folder, script: where it lies on GitHub; no repository: in bench/scripts.
         args: for the script; `{epochs}` is put in.
-        epochs: in a run in which workers are killed, and in one that only measures speed.
+        epochs: of each run; enough for ten kills.
         result: the file with the weights, as the script itself saves them; empty: all its processes write one file at
             the same time, so that what reknit says of the state is compared.
         data: makes what it reads, in its folder.
@@ -50,7 +50,7 @@ class Public:
     folder: str
     script: str
     args: tuple[str, ...]
-    epochs: tuple[int, int]
+    epochs: int
     result: str
     data: Callable[[Path], None] = lambda _folder: None
     lines: tuple[tuple[str, str], ...] = ()
@@ -88,7 +88,7 @@ SCRIPTS = {
         "distributed/ddp-tutorial-series",
         "multigpu_torchrun.py",
         ("{epochs}", "1"),
-        epochs=(200, 60),
+        epochs=200,
         result="snapshot.pt",
     ),
     "minGPT-ddp": Public(
@@ -101,7 +101,7 @@ SCRIPTS = {
             *("gpt_config.n_layer=2", "gpt_config.n_head=2", "gpt_config.n_embd=64"),
             *("data_config.path=input.txt", "data_config.block_size=32", "data_config.truncate=0.2"),
         ),
-        epochs=(20, 8),
+        epochs=20,
         result="gpt_snapshot.pt",
         data=_text,
         needs=("hydra", "fsspec", "boto3"),
@@ -114,7 +114,7 @@ SCRIPTS = {
             *("--dummy", "-a", "resnet18", "-b", "24", "-j", "0", "--seed", "1", "--epochs", "{epochs}", "-p", "100"),
             *("--dist-backend", "gloo", "--dist-url", "env://", "--world-size", "3"),
         ),
-        epochs=(4, 2),
+        epochs=4,
         result="",
         sizes=(
             (r"FakeData\(1281167, \(3, 224, 224\), 1000", "FakeData(1440, (3, 32, 32), 10"),
@@ -127,7 +127,7 @@ SCRIPTS = {
         "examples",
         "cv_example.py",
         ("--data_dir", "pets", "--cpu"),
-        epochs=(5, 2),
+        epochs=5,
         result="",
         data=_pets,
         sizes=(
@@ -142,7 +142,7 @@ SCRIPTS = {
         "",
         "classify_texts.py",
         ("{epochs}",),
-        epochs=(5, 2),
+        epochs=5,
         result="",
         needs=("accelerate", "datasets", "transformers"),
     ),
@@ -151,7 +151,7 @@ SCRIPTS = {
         "examples/pytorch/basics",
         "backbone_image_classifier.py",
         ("--trainer.max_epochs={epochs}",),
-        epochs=(3, 2),
+        epochs=3,
         result="",
         data=_digits,
         sizes=((r"^DATASETS_PATH = .*", 'DATASETS_PATH = "."'), (r", transform=transforms.ToTensor\(\)", "")),

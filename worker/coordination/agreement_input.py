@@ -6,7 +6,7 @@ import time
 
 from reknit.worker.joining.result_stream import Feeder
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.link_pair import Neighbours
+from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.ring.majority_vote import Diverged
 from reknit.worker.ring.step_agreement import NEVER, Wishes
 from reknit.worker.thread_exchange.thread_exchange import Exchange

@@ -9,7 +9,7 @@ from reknit.core.errors import WireError
 from reknit.core.run.ring_repair_without_broker import PURPOSE, Death
 from reknit.worker.joining import peer_connection
 from reknit.worker.joining.peer_server import SideServer
-from reknit.worker.links.link_pair import Neighbours
+from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.thread_exchange.thread_exchange import Exchange
 
 from .recovery_report import RecoveryReport

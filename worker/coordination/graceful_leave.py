@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from reknit.core.events import WorkerLeaving, WorldChanged
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.link_pair import Neighbours
+from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.ring import recovery_decision
 from reknit.worker.ring.all_gather import circulate
 from reknit.worker.ring.step_agreement import Settled

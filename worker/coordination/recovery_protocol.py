@@ -11,7 +11,7 @@ from reknit.core.events import CheckpointRestored, Member, WorkerDiverged, World
 from reknit.worker.joining.state_fetch import Fetcher
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.link_pair import Neighbours
+from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.ring import hash_chain, recovery_decision, resend_result
 from reknit.worker.ring.all_gather import circulate
 from reknit.worker.ring.majority_vote import Wrong

@@ -20,9 +20,9 @@ from reknit.worker.joining.state_fetch import Fetcher
 from reknit.worker.joining.state_server import Teacher
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.link_pair import Neighbours
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.mutual_tls import MutualTls
+from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.ring import early_stop, reduction
 from reknit.worker.ring.majority_vote import Wrong
 from reknit.worker.ring.recovery_decision import Decision

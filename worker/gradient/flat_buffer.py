@@ -26,8 +26,8 @@ from reknit.worker.ring.pieces import Section, Shape
 from reknit.worker.state.large_buffers import Buffer
 from reknit.worker.state.tracked import Tracked
 
-from .gradient_sum import GradientSum
 from .module_buffers import Buffers
+from .sum_over_rounds import GradientSum
 from .tensor_sections import place, real, real_shape
 
 LATE = "a step before this worker joined has made it: make it before ring.steps, frozen if it is to be trained later"

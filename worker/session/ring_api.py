@@ -18,7 +18,7 @@ from reknit.core.settings.child_process_env import IN_GROUP, WORKER, WorkerConte
 from reknit.worker.data.batches import Collate
 from reknit.worker.data.choose_batches import batches_of
 from reknit.worker.data.evaluation_dataset import evaluated
-from reknit.worker.gradient.accumulation import Accumulation, LrRule
+from reknit.worker.gradient.multi_round_steps import Accumulation, LrRule
 from reknit.worker.gradient.rounds_per_step import GradientNoise
 from reknit.worker.process import sigterm
 from reknit.worker.process.failure import Interrupted, is_the_scripts

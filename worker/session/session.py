@@ -15,7 +15,7 @@ from reknit.core.settings.child_process_env import Endpoint, WorkerContext
 from reknit.worker.data.batches import Batches
 from reknit.worker.events.bus_event_sink import BusOutlet
 from reknit.worker.events.event_sink import Outlet
-from reknit.worker.gradient.accumulation import Accumulation
+from reknit.worker.gradient.multi_round_steps import Accumulation
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.ring.majority_vote import Diverged
 from reknit.worker.script.transfer_untracked_variables import OwnVariables

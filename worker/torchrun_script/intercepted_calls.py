@@ -25,7 +25,7 @@ from reknit.core.errors import UsageError
 from reknit.worker.data.batches import seed_all
 
 from .batches.batch_feed import Feed
-from .batches.batch_sources import Sources
+from .batches.recreate_batch_sources import Sources
 from .collectives.functions_run_per_process import CollectiveScope
 from .collectives.process_group import Given
 from .distributed_model import SteeredModel

@@ -1,7 +1,8 @@
 """The first step of a script that is steered: which loop goes through the training batches, and what is a step?
 
 The script is let run as it is, with its loader's own batches, until it uses a gradient for the first time. Then all is
-known (`batches.step_rounds`), and what it has changed since the step began is put back: nothing of it has happened.
+known (`batches.iterations_per_step`), and what it has changed since the step began is put back: nothing of it has
+happened.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from torch.utils.data import IterableDataset
 
 from reknit.core.errors import UsageError
 
-from .batches import step_rounds
+from .batches import iterations_per_step
 from .batches.batch_feed import Feed
-from .batches.step_rounds import Rounds
+from .batches.iterations_per_step import Rounds
 from .collectives.process_group import Given
 from .distributed_model import SteeredModel
 from .loops.loop_steering import Around, Loops
@@ -255,7 +256,7 @@ class Learning:
                 "fetched before, or makes one of several",
                 hint=f"reknit can't follow that: {USE_THE_RING}",
             )
-        rounds = step_rounds.settled(
+        rounds = iterations_per_step.settled(
             at.place.id, [call.number for call in self._calls], drawn=drawn, ahead=drawn and bool(ahead)
         )
         with torch.no_grad():

@@ -11,8 +11,8 @@ from reknit.worker.session.ring_api import Ring, join
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training_loop.step_api import Step
 
+from .batches.iterations_per_step import cut
 from .batches.script_loader_adapter import SamplerEpoch, Slot, of_steps
-from .batches.step_rounds import cut
 from .script_state.script_place import Travelling
 
 

@@ -21,7 +21,7 @@ from reknit.core.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.training_loop.step_api import Step
 
-from .batches.step_rounds import Rounds
+from .batches.iterations_per_step import Rounds
 from .collectives.process_group import Given
 from .learning import USE_THE_RING, are_the_loss
 from .replay_for_collectives import RoundAgain

@@ -24,7 +24,7 @@ from reknit.core.samples.sample_order import ENDLESS, Course, slot_seed
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches, seed_all
 
-from .batches.batch_sources import Sources
+from .batches.recreate_batch_sources import Sources
 from .batches.script_loader_adapter import Slot
 from .distributed_model import SteeredModel
 

@@ -21,7 +21,7 @@ from reknit.worker.checkpoint.main_thread_copies import Saving
 from reknit.worker.coordination.ledger_queue import Pending
 from reknit.worker.data.batches import Batches
 from reknit.worker.gradient.flat_buffer import Flat, Summary
-from reknit.worker.gradient.gradient_sum import GradientSum
+from reknit.worker.gradient.sum_over_rounds import GradientSum
 from reknit.worker.process.flip_bit import Chaos
 from reknit.worker.ring.resend_result import Committed
 from reknit.worker.state import serialization

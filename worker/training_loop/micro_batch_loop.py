@@ -15,10 +15,10 @@ from reknit.core.errors import RefusedByJob, UsageError
 from reknit.core.events import JobInexact
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches
-from reknit.worker.gradient.accumulation import SQUARE, Accumulation
 from reknit.worker.gradient.backward_hooks import Arrivals
 from reknit.worker.gradient.flat_buffer import Flat, summary
-from reknit.worker.gradient.gradient_sum import squared_norm
+from reknit.worker.gradient.multi_round_steps import SQUARE, Accumulation
+from reknit.worker.gradient.sum_over_rounds import squared_norm
 from reknit.worker.process.flip_bit import Chaos
 from reknit.worker.ring import buffer_schema
 from reknit.worker.ring.means import Sums
@@ -30,7 +30,7 @@ from reknit.worker.state.large_buffers import Buffer
 from reknit.worker.thread_exchange.newcomer_self_check import gradient_digest
 from reknit.worker.thread_exchange.thread_exchange import Exchange
 
-from .micro_batch_report import Said
+from .losses_and_metrics import Said
 from .step_api import Step
 
 _LARGE = 8 << 20

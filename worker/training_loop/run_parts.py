@@ -28,9 +28,9 @@ from reknit.worker.evaluation.evaluation import Evaluations, Measure, Place
 from reknit.worker.evaluation.hang_watchdog import end_process
 from reknit.worker.events.event_sink import Outlet
 from reknit.worker.events.step_timeline import Timeline
-from reknit.worker.gradient.accumulation import Accumulation
 from reknit.worker.gradient.backward_hooks import Arrivals
 from reknit.worker.gradient.flat_buffer import Flat, summary
+from reknit.worker.gradient.multi_round_steps import Accumulation
 from reknit.worker.gradient.overlap_trial import Overlap
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import Left
@@ -43,7 +43,6 @@ from reknit.worker.thread_exchange.thread_exchange import Exchange
 from reknit.worker.transport.choice import Choice
 
 from .current_state import Replica
-from .data_position import with_position
 from .job_event_listener import AREAS, Hearing
 from .job_terms import Registration
 from .loop_check import LoopCheck
@@ -51,6 +50,7 @@ from .micro_batch_loop import Slots
 from .nan_samples import Alarm
 from .order_report import Orders
 from .step_api import Step
+from .stream_position_state import with_position
 
 _log = log.get("overlap")
 
@@ -190,7 +190,7 @@ class Parts:
             self.hearing.hear(last)
 
     def close(self) -> None:
-        """End all threads and sockets; who ends well has left the loop (`ending`) before."""
+        """End all threads and sockets; who ends well has left the loop (`leave_loop`) before."""
         self._engine.close()
         self.batches.close()
         self.check.close()

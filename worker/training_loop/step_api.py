@@ -13,7 +13,7 @@ from reknit.worker.events.step_timeline import Timeline
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import one_line
 
-from .micro_batch_report import MicroBatch, Said, is_a_sum
+from .losses_and_metrics import MicroBatch, Said, is_a_sum
 
 if TYPE_CHECKING:
     from reknit.worker.data.batches import Batches

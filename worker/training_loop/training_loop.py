@@ -39,10 +39,10 @@ from reknit.worker.thread_exchange.tasks import (
 )
 
 from .closure_reevaluation import further_pass
-from .data_position import take_position, with_position
-from .ending import Ending
+from .leave_loop import Ending
 from .run_parts import Parts
 from .step_api import Step
+from .stream_position_state import take_position, with_position
 
 
 class Run(Parts):

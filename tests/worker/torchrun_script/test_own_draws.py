@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from reknit.core.errors import UsageError
-from reknit.worker.torchrun_script.batches.batch_sources import Sources
+from reknit.worker.torchrun_script.batches.recreate_batch_sources import Sources
 from reknit.worker.torchrun_script.distributed_model import SteeredModel
 from reknit.worker.torchrun_script.script_made_batches import DrawPlace
 

@@ -17,7 +17,7 @@ from reknit.worker.data.batches import Batches
 from reknit.worker.data.choose_batches import batches_of
 from reknit.worker.data.loader.loader_batches import LoaderBatches
 
-from .step_rounds import cut
+from .iterations_per_step import cut
 
 
 @dataclasses.dataclass(slots=True)

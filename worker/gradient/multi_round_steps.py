@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 
 from reknit.core.errors import UsageError
-from reknit.worker.gradient.gradient_sum import GradientSum
+from reknit.worker.gradient.sum_over_rounds import GradientSum
 from reknit.worker.ring.step_agreement import Settled
 
 from . import rounds_per_step

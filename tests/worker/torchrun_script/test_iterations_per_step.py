@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.core.errors import UsageError
-from reknit.worker.torchrun_script.batches.step_rounds import Rounds, cut, settled
+from reknit.worker.torchrun_script.batches.iterations_per_step import Rounds, cut, settled
 
 
 @given(rounds=st.integers(1, 9), losses=st.integers(1, 4), first=st.integers(0, 50))
