@@ -86,6 +86,7 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
         clock = WallClock(place.folder / f"clock-{name}")
         clock.ahead(AHEAD[name])
         env = place.env | clock.env | {"REKNIT_HOME": str(place.home / name), "AHEAD": str(AHEAD[name])}
+        env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p2"
         flags = (f"--node={name}", "--nnodes=2:3", "--last-call=120", "--secret-file=secret")
         run = place.start("run", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap)
         run.until("job t")

@@ -10,9 +10,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.bus import event_log
-from reknit.core.bus.bus import Bus
-from reknit.core.events import JobScaled, JobSubmitted, WorkerExited, WorldChanged
+from reknit.core.bus import event_log, replay
+from reknit.core.events import JobSubmitted, WorkerExited, WorldChanged
+from reknit.core.nats_connection import early_election
+from reknit.core.security import authority
+from reknit.core.security.key_file import read_key
 from support.buses import joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.membership.stand_ins import Agent
@@ -27,8 +29,11 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-async def test_killing_the_leader_loses_and_doubles_nothing(cluster: Cluster) -> None:
+@pytest.mark.parametrize("called", [False, True], ids=["waited for", "called by two"])
+async def test_killing_the_leader_loses_and_doubles_nothing(cluster: Cluster, called: bool) -> None:
     async with joined(cluster.endpoint, "speaker", 60.0) as speaker, joined(cluster.endpoint, "hearer") as hearer:
+        for bus in (speaker, hearer) * called:
+            assert await bus.disconnects(lambda *_: None)
         info = await cluster.info()
         assert info["config"]["num_replicas"] == 3
         heard: list = []
@@ -125,19 +130,60 @@ async def test_replicas_that_were_asked_for_are_not_raised_by_others(cluster: Cl
         assert (await cluster.info())["config"]["num_replicas"] == 3
 
 
-@pytest.mark.slow
-async def test_the_log_is_read_on_while_no_consumer_can_be_made(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def term(cluster: Cluster) -> int:
+    account = read_key(cluster.endpoint.key).account if cluster.endpoint.key else "REKNIT"
+    (group,) = cluster.monitored(await cluster.leader(), f"raftz?acc={account}")[account].values()
+    return group["term"]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("keys", [False, True], ids=["passwords", "keys"])
+async def test_an_election_is_called_for_a_dead_leader_only_and_no_read_waits_for_a_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: bool
 ) -> None:
-    """As while the cluster elects its own leader, and the stream has one."""
-    with Cluster(tmp_path) as cluster:
+    """Told by Raft's terms: a call takes one, and the election another."""
+    with Cluster(tmp_path, keys=keys) as cluster:
         await cluster.formed()
-        bus = await Bus.connect(cluster.endpoint, source="test", timeout=60.0)
-        try:
-            seqs = [await bus.publish(job, JobScaled(workers=1)) for job in "ababcaab"]
-            monkeypatch.setattr(event_log, "_CONSUMER", 0.0)
-            got: list[int] = []
-            await bus._journal.replay(["reknit.a.job.>", "reknit.b.job.>"], seqs[1], lambda one: got.append(one.seq))
-            assert got == seqs[1:4] + seqs[5:]
-        finally:
-            await bus.close()
+        end = cluster.endpoint
+        async with joined(end, "service", 60.0) as service, joined(end.acting_as("worker", "job"), "w", 60.0) as worker:
+            await service.disconnects(lambda *_: None)
+            await service.publish("job", numbered(1), deadline=60.0)
+
+            async def terms_for_killing(behind: int) -> int:
+                await cluster.whole()
+                victim, before = (await cluster.leader() + behind) % 3, await term(cluster)
+                cluster.kill(victim)
+                # What is sent into a route that has just broken is lost, whoever leads.
+                await until(
+                    lambda: all(
+                        cluster.names[victim] not in str(cluster.monitored(i, "routez")) for i in {0, 1, 2} - {victim}
+                    )
+                )
+                with monkeypatch.context() as patch:
+                    for module in (event_log, replay):
+                        patch.setattr(module, "_ANSWER", 1e6)
+                    for bus in (worker, service) * 10:
+                        assert numbers(await asyncio.wait_for(bus.backlog(job="job", deadline=60.0), 60.0)) == [1]
+                cluster.start(victim)
+                await cluster.whole()
+                return await term(cluster) - before
+
+            assert [await terms_for_killing(behind) for behind in (1, 2)] == [0, 0]
+            # on a busy machine the brokers' own timer may be first
+            assert sum([await terms_for_killing(0) >= 2 for _ in range(4)]) >= 2
+
+
+async def test_without_the_permission_nobody_goes_on_asking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    granted = authority.permissions
+
+    def fewer(role: str, job: str) -> tuple[list[str], list[str]]:
+        say, hear = granted(role, job)
+        assert role == "system" or not [one for one in say if one.startswith(("$NRG", "$SYS"))]
+        return [one for one in say if "RAFTZ" not in one], hear
+
+    monkeypatch.setattr(authority, "permissions", fewer)
+    with Cluster(tmp_path, keys=True) as cluster:
+        async with joined(cluster.endpoint, "service", 60.0) as bus:
+            system = await bus._news._to_system(cluster.endpoint, "service")
+            await asyncio.wait_for(early_election.call_elections(system, "any"), 60.0)
+            await system.round_trip(30.0)

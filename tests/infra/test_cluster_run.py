@@ -88,6 +88,7 @@ def test_whichever_broker_is_killed_steps_go_on_and_a_death_is_mended(place: Pla
     """Each one in turn with a worker, the leader first; then the leader alone. REKNIT_TIMES gets the pauses."""
     (tmp_path / "steps").mkdir()
     notes = Notes(tmp_path / "steps")
+    place.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
     with Cluster(tmp_path) as cluster:
         flags = (f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}", "--job=t", "--node=n")
         place.start("run", *flags, "--nproc=3", str(place.script("train.py", SCRIPT)), "steps", "0.02", "9999", "-1")

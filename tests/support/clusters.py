@@ -8,6 +8,7 @@ import json
 import os
 import socket
 import subprocess
+import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
@@ -16,6 +17,9 @@ from typing import Any, Self
 from reknit.core.broker.nats_server import binary
 from reknit.core.errors import ReknitError
 from reknit.core.nats_connection.connection import Connection
+from reknit.core.nats_connection.key_login import KeyLogin
+from reknit.core.security import authority
+from reknit.core.security.key_file import key_path
 from reknit.core.settings.child_process_env import Endpoint
 
 CONFIG = Path(__file__).parents[2] / "infra" / "nats" / "cluster.conf"
@@ -24,10 +28,14 @@ CONFIG = Path(__file__).parents[2] / "infra" / "nats" / "cluster.conf"
 class Cluster:
     """Use it in a `with`: all servers are gone afterwards. `kill(i)`, `start(i)`, `await leader()`."""
 
-    def __init__(self, folder: Path, size: int = 3) -> None:
+    def __init__(self, folder: Path, size: int = 3, *, keys: bool = False) -> None:
+        self._secure = folder / "secure" if keys else None
+        if self._secure:
+            authority.create(self._secure)
+            folder = self._secure / "broker"
         self._folder = folder
-        ports = free_ports(2 * size)
-        self._client, self._route = ports[:size], ports[size:]
+        ports = free_ports(3 * size)
+        self._client, self._route, self._http = ports[::3], ports[1::3], ports[2::3]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * size
         self.names = [f"nats-{i + 1}" for i in range(size)]
 
@@ -52,8 +60,11 @@ class Cluster:
 
     @property
     def endpoint(self) -> Endpoint:
+        url = ",".join(f"nats://127.0.0.1:{port}" for port in self._client)
+        if self._secure:
+            return Endpoint(url=url, key=str(key_path(self._secure)))
         return Endpoint(
-            url=",".join(f"nats://127.0.0.1:{port}" for port in self._client),
+            url=url,
             user="reknit",
             password="p-one",
             system_user="system",
@@ -64,8 +75,9 @@ class Cluster:
         name = self.names[i]
         config = self._folder / f"{name}.conf"
         text = CONFIG.read_text().replace("0.0.0.0:4222", f"127.0.0.1:{self._client[i]}")
-        text = text.replace("0.0.0.0:6222", f"127.0.0.1:{self._route[i]}").replace("0.0.0.0:8222", "127.0.0.1:-1")
-        config.write_text(text)
+        text = text.replace("0.0.0.0:6222", f"127.0.0.1:{self._route[i]}")
+        text = text.replace("0.0.0.0:8222", f"127.0.0.1:{self._http[i]}")
+        config.write_text(text.partition("accounts {")[0] + "include security.conf\n" if self._secure else text)
         routes = {
             f"REKNIT_NATS_ROUTE_{k}": f"nats-route://route:p-three@127.0.0.1:{self._route[(k - 1) % len(self._route)]}"
             for k in (1, 2, 3)
@@ -80,7 +92,9 @@ class Cluster:
         }
         log = (self._folder / f"{name}.log").open("ab")
         with log:
-            self._processes[i] = subprocess.Popen([binary(), "-c", config], env=env, stdout=log, stderr=log)
+            self._processes[i] = subprocess.Popen(
+                [binary(), "-c", config], env=env, cwd=self._folder, stdout=log, stderr=log
+            )
 
     def kill(self, i: int) -> None:
         """SIGKILL."""
@@ -96,16 +110,47 @@ class Cluster:
             f"$JS.API.STREAM.INFO.{stream}", lambda found: bool((found.get("cluster") or {}).get("leader"))
         )
 
-    async def formed(self) -> None:
-        """Return once the servers have found each other and take streams."""
-        await self._asked("$JS.API.INFO", lambda _found: True)
+    async def formed(self) -> int:
+        """Wait until all servers have found each other; returns the number of the one that leads the cluster itself."""
+        async with asyncio.timeout(60.0):
+            while True:
+                for i, name in enumerate(self.names):
+                    with contextlib.suppress(OSError, KeyError):
+                        meta = self.monitored(i, "jsz")["meta_cluster"]
+                        if meta["leader"] == name and self._all_current(meta):
+                            return i
+                await asyncio.sleep(0.1)
+
+    def _all_current(self, group: dict[str, Any]) -> bool:
+        return sum(one["current"] for one in group.get("replicas", ())) == len(self.names) - 1
+
+    async def whole(self) -> None:
+        """Return once the log is up to date on all servers."""
+        async with asyncio.timeout(60.0):
+            for i in range(len(self.names)):  # the leader calls one current for some seconds after its death
+                while True:
+                    with contextlib.suppress(OSError):
+                        self.monitored(i, "healthz")
+                        break
+                    await asyncio.sleep(0.1)
+        await self._asked("$JS.API.STREAM.INFO.REKNIT", lambda found: self._all_current(found["cluster"]))
+
+    def monitored(self, i: int, page: str) -> Any:
+        """A page of a server's monitoring port."""
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            f"http://127.0.0.1:{self._http[i]}/{page}", timeout=30
+        ) as answer:
+            return json.load(answer)
 
     async def _asked(self, subject: str, fits: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         end = self.endpoint
         deadline = asyncio.get_running_loop().time() + 60.0
         while True:
             with contextlib.suppress(ReknitError):
-                connection = await Connection.open(end.url, end.user, end.password, name="look", timeout=5.0)
+                login = KeyLogin(end) if end.key else None
+                connection = await Connection.open(
+                    end.url, end.user, end.password, name="look", timeout=5.0, login=login
+                )
                 try:
                     found: dict[str, Any] = json.loads((await connection.ask(subject, timeout=2.0)).data)
                     if "error" not in found and fits(found):

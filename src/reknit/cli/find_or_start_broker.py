@@ -51,7 +51,10 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
         )
     user, password = next(iter(logins), ("", ""))
     url = ",".join(broker.url for broker in brokers)
-    return Endpoint(url=url, user=user, password=password, replicas=replicas)
+    endpoint = Endpoint(url=url, user=user, password=password, replicas=replicas)
+    if system := os.environ.get("REKNIT_NATS_SYSTEM_PASSWORD"):  # as in infra/nats
+        return msgspec.structs.replace(endpoint, system_user="system", system_password=system)
+    return endpoint
 
 
 def _of_key(file: Path) -> Endpoint | None:

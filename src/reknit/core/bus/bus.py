@@ -75,6 +75,7 @@ class Bus:
         )
         bus = cls(connection, endpoint, source)
         try:
+            await bus._news.elections(bus._journal.reads.interrupt, bus._read_again)
             bus._state = await bus._journal.ensure(deadline)
             if login is not None and login.role == "service":
                 await bus.serve("log", "lift", bus._journal.lift_for)
@@ -241,7 +242,6 @@ class Bus:
         follow = Follow(self._connection, self._journal, filters, sink)
         self._follows.add(follow)
         try:
-            await self._news.elections(self._read_again)
             await follow.start(from_seq)
         except BaseException:
             self._follows.discard(follow)
@@ -305,6 +305,7 @@ class Bus:
         """Hear when a connection to the broker ends: the callback gets its client id and its name.
 
         Returns False if the endpoint has no system account, or it does not let us in: then this evidence is missing.
+        In a cluster the ends of brokers are watched too, and an election is called when the log's leader is gone.
         """
         return await self._news.disconnects(self.endpoint, self.source, callback)
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -36,7 +35,7 @@ from reknit.core.nats_connection.jetstream_api import (
 from reknit.core.nats_connection.stored_message import Stored, header_lines, seconds_of
 
 from .lost_log import MARK, Lost, ask_to_lift, first_after, lift
-from .replay import confined, one_by_one, replay
+from .replay import Reads, confined, replay
 
 MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # copies of each event where the brokers are a cluster of so many or more: one may die, nothing is lost
@@ -46,8 +45,6 @@ _REPLICAS, _AUTO = "reknit-replicas", "auto"
 _DESCRIPTION = "every event of every job, in order"
 _ANSWER = 5.0
 _FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
-_CONSUMER = 0.5  # seconds in which a cluster makes a consumer, unless it is electing its own leader
-_FEW = 2_000  # events that are rather read one by one than waited for
 _COUNTED = 1.0  # seconds after which the broker that leads a cluster since just now knows all that was stored
 
 _log = log.get("journal")
@@ -75,6 +72,7 @@ class Journal:
         self._wanted = replicas
         self._window = duplicate_window
         self.first = 0  # sequence of its first event; what is below was lost
+        self.reads = Reads()
         self._newest = 0  # highest sequence known to exist: what is stored from now on is above it
         self._doubtful = False  # the broker may have come back with another store
         self._served = False
@@ -108,7 +106,7 @@ class Journal:
         self._doubtful, known = False, self._newest
         try:
             try:
-                found = await self._call(f"STREAM.INFO.{STREAM}")
+                found = await self._info()
             except Refused as refused:
                 if refused.code not in NOT_FOUND:
                     raise
@@ -133,7 +131,7 @@ class Journal:
         lost: Lost = msgpack_codec.decode(question, Lost)
         async with self._lifting:
             await self._ensure()
-            found = await self._call(f"STREAM.INFO.{STREAM}")
+            found = await self._info()
             if await self._lacks(found, lost.newest):
                 await lift(self._connection, found, lost.newest, older=found["created"] == lost.created)
         return b""
@@ -144,7 +142,7 @@ class Journal:
             return False
         if self._connection.clustered:  # one that leads since just now may not have counted them all
             await asyncio.sleep(_COUNTED)
-            found = await self._call(f"STREAM.INFO.{STREAM}")
+            found = await self._info()
         return int(found["state"]["last_seq"]) < known
 
     def _doubt(self) -> None:
@@ -175,7 +173,7 @@ class Journal:
                 return await self._call(f"STREAM.CREATE.{STREAM}", {**config, "num_replicas": 1})  # it grows later
             if refused.code != IN_USE:
                 raise
-            return await self._call(f"STREAM.INFO.{STREAM}")  # another one was faster
+            return await self._info()  # another one was faster
 
     async def _grown(self, found: dict[str, Any]) -> dict[str, Any]:
         """Let a stream that an older version made store the areas that are new since then, and on more brokers.
@@ -324,10 +322,12 @@ class Journal:
         if confined(self._connection):
             got: list[Stored] = []
             only, subject = ("first", query["next_by_subj"]) if "seq" in query else ("last", query["last_by_subj"])
-            await replay(self._connection, STREAM, [subject], query.get("seq", 1), got.append, only=only)
+            async with self.reads.one():
+                await replay(self._connection, STREAM, [subject], query.get("seq", 1), got.append, only=only)
             return got[0] if got else None
         try:
-            found = (await self._call(f"STREAM.MSG.GET.{STREAM}", query))["message"]
+            async with self.reads.one():
+                found = (await self._call(f"STREAM.MSG.GET.{STREAM}", query))["message"]
         except Refused as refused:
             if refused.code in NOT_FOUND:
                 return None
@@ -349,21 +349,21 @@ class Journal:
         """
 
         def note(stored: Stored) -> None:
-            nonlocal from_seq
-            self._newest, from_seq = max(self._newest, stored.seq), stored.seq + 1
+            self.note(stored.seq)
             sink(stored)
 
-        if self._connection.clustered and from_seq > 1 and not (headers_only or confined(self._connection)):
-            with contextlib.suppress(NotAnswered, Refused):
-                await replay(self._connection, STREAM, filters, from_seq, note, patience=_CONSUMER)
-                return
-            due = range(from_seq, int((await self._call(f"STREAM.INFO.{STREAM}"))["state"]["last_seq"]) + 1)
-            if len(due) <= _FEW:
-                await one_by_one(self._get, filters, due, note)
-                return
-        await replay(self._connection, STREAM, filters, from_seq, note, headers_only=headers_only)
+        async with self.reads.one():
+            await replay(self._connection, STREAM, filters, from_seq, note, headers_only=headers_only)
 
     # ----------------------------------------------------------------------------------------------------- parts
+
+    async def _info(self) -> dict[str, Any]:
+        async with self.reads.one():
+            found = await self._call(f"STREAM.INFO.{STREAM}")
+        if self._connection.clustered and not found.get("cluster", {}).get("leader"):
+            # Then any replica answers, and one that lags would pass for a log that has lost events.
+            raise NotAnswered("the brokers have no leader of the log", "nobody")
+        return found
 
     async def _call(self, verb: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         return await call(self._connection, verb, body, timeout=_ANSWER)
@@ -384,4 +384,4 @@ class Journal:
             if time.monotonic() + pause > deadline:
                 raise ControlPlaneUnreachable(f"the broker at {self._connection.url} did not do it in time: {problem}")
             await asyncio.sleep(pause)
-            pause = min(2 * pause, 0.5)
+            pause = min(2 * pause, 0.2 if self._connection.clustered else 0.5)

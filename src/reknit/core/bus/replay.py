@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fnmatch
 import functools
 import json
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from nats.aio.msg import Msg
 
@@ -32,7 +32,6 @@ async def replay(
     *,
     headers_only: bool = False,
     only: str = "",  # "first" or "last": no more than that one
-    patience: float = _ANSWER,  # seconds for the broker to make the consumer
 ) -> None:
     """Give `sink` every stored message that matches one of the filters, in order, from a sequence on to the newest.
 
@@ -51,35 +50,55 @@ async def replay(
         "headers_only": headers_only,
         "inactive_threshold": int(30e9),
     }
+    if connection.clustered:
+        # Made by the stream's leader alone, as for a mirror. Any other needs the cluster's leader, which puts it on a
+        # replica by chance: one that lags, or for minutes one that is dead. It must push, and cannot be deleted.
+        config |= {"direct": True, "inactive_threshold": int(_STALL * 1e9)}
 
     async def create(suffix: str, **more: object) -> int:
         body = {"stream_name": stream, "action": "create", "config": config | more}
-        made = await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=patience)
+        made = await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_ANSWER)
         return min(int(made["num_pending"]), 1) if only else int(made["num_pending"])
 
+    inbox = connection.new_inbox()
+    push = {"deliver_subject": inbox, "flow_control": True, "idle_heartbeat": int(_STALL * 1e9)}
     if confined(connection):
-        (one, sink), inbox = _as_one(filters, sink), connection.new_inbox()
-        push = {"deliver_subject": inbox, "flow_control": True, "idle_heartbeat": int(_STALL * 1e9)}
+        one, sink = _as_one(filters, sink)
         if count := await create(f".{one}", filter_subject=one, **push):
+            await _pushed(connection, inbox, count, sink)
+    elif connection.clustered:
+        if count := await create("", filter_subjects=list(filters), **push):
             await _pushed(connection, inbox, count, sink)
     elif count := await create("", filter_subjects=list(filters)):
         await _pull(connection, f"{stream}.{name}", count, sink)
-    # Not awaited on purpose: the broker forgets it by itself if this is lost.
-    await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=connection.new_inbox())
+    if not connection.clustered:
+        # Not awaited on purpose: the broker forgets it by itself if this is lost.
+        await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=connection.new_inbox())
 
 
-async def one_by_one(
-    get: Callable[[dict[str, Any]], Awaitable[Stored | None]],  # the stream's MSG.GET
-    filters: Sequence[str],
-    seqs: range,  # that were all stored before this began: else one filter could pass what comes for another
-    sink: Callable[[Stored], None],
-) -> None:
-    """As `replay`, with a request a message: that needs the stream's leader only, a consumer the cluster's too."""
-    heads = {one: await get({"seq": seqs.start, "next_by_subj": one}) for one in filters}
-    while due := [head for head in heads.values() if head is not None and head.seq in seqs]:
-        sink(first := min(due, key=lambda head: head.seq))
-        for one in [one for one, head in heads.items() if head is first]:
-            heads[one] = await get({"seq": first.seq + 1, "next_by_subj": one})
+class Reads:
+    """Reads under way. What was asked of a leader that died, or while there was none, is never answered."""
+
+    def __init__(self) -> None:
+        self._open: set[asyncio.Timeout] = set()
+
+    @contextlib.asynccontextmanager
+    async def one(self) -> AsyncIterator[None]:
+        """The block ends with NotAnswered when it is interrupted."""
+        limit = asyncio.timeout(None)
+        try:
+            async with limit:
+                self._open.add(limit)
+                yield
+        except TimeoutError:
+            raise NotAnswered("the log has another leader", "lost") from None
+        finally:
+            self._open.discard(limit)
+
+    def interrupt(self) -> None:
+        """End them all, so that they are begun again."""
+        while self._open:
+            self._open.pop().reschedule(0)
 
 
 def confined(connection: Connection) -> bool:
@@ -110,7 +129,8 @@ async def _pushed(connection: Connection, inbox: str, count: int, sink: Callable
     try:
         got = 0
         while got < count:
-            message = await asyncio.wait_for(queue.get(), _STALL) if queue.empty() else queue.get_nowait()
+            async with asyncio.timeout(_STALL) if queue.empty() else contextlib.nullcontext():
+                message = await queue.get()
             if message is not None and message.reply.startswith("$JS.FC."):
                 await connection.send(message.reply)
             elif message is None or message.subject == inbox or number_of(message.reply) != got + 1:

@@ -188,7 +188,12 @@ class Connection:
     @property
     def client_id(self) -> int:
         """The broker's number for this connection; another one after each reconnect."""
-        return connection_id(str(self._server.get("server_id", "")), self._client.client_id or 0)
+        return connection_id(self.server_id, self._client.client_id or 0)
+
+    @property
+    def server_id(self) -> str:
+        """Of the broker we are connected to; another one each time that it starts."""
+        return str(self._server.get("server_id", ""))
 
     @property
     def clustered(self) -> bool:
@@ -272,6 +277,9 @@ class Connection:
                 await self.round_trip(2.0)  # afterwards the broker knows of us, or has complained
         except (NotAnswered, nats.errors.Error):
             pass  # broken meanwhile: the library or `_revive` subscribes again
+        except asyncio.CancelledError:
+            await listener.stop()
+            raise
         if self._denied.pop(f"subscription {subject.lower()}", None):
             await listener.stop()
             raise Forbidden(f"the broker at {self.url} forbids listening to {subject}")

@@ -12,15 +12,19 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reknit.core import log
+from reknit.core.background_tasks import Tasks
 from reknit.core.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.core.events.subjects import STREAM
+from reknit.core.security.key_file import read_key
 from reknit.core.settings.child_process_env import Endpoint
 
 from .connection import Connection
+from .early_election import call_elections
 from .key_login import KeyLogin
 from .servers import connection_id
 
 SPREAD = 0.3  # seconds over which the members of a job read the log again after an election
+_ACCOUNT = "REKNIT"
 _SYSTEM = "$SYS.ACCOUNT.{}.DISCONNECT"
 _ELECTED = f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"
 
@@ -33,10 +37,11 @@ class News:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._system: Connection | None = None
-        self._elections = False
+        self._tasks = Tasks()
 
     async def close(self) -> None:
         """End the connection to the system account."""
+        await self._tasks.stop()
         if self._system is not None:
             await self._system.close()
 
@@ -53,8 +58,12 @@ class News:
 
         try:
             if (system := await self._to_system(end, source)) is None:
+                if self._connection.clustered:
+                    _log.warning("without REKNIT_NATS_SYSTEM_PASSWORD an election among the brokers takes 4 to 9 s")
                 return False
-            await system.listen(_SYSTEM.format("*" if end.key else "REKNIT"), on_message)
+            if system.clustered:
+                self._tasks.start(call_elections(system, read_key(end.key).account if end.key else _ACCOUNT))
+            await system.listen(_SYSTEM.format("*" if end.key else _ACCOUNT), on_message)
         except ControlPlaneUnreachable as error:
             _log.warning("no disconnect notices", reason=str(error))
             return False
@@ -89,19 +98,19 @@ class News:
             )
         return self._system
 
-    async def elections(self, elected: Callable[[], None]) -> None:
-        """Hear when the brokers of a cluster have elected another leader of the log; called once is enough.
+    async def elections(self, at_once: Callable[[], None], soon: Callable[[], None]) -> None:
+        """Hear when the brokers of a cluster have elected another leader of the log.
 
         The leader republishes what was stored. One that dies between the two leaves an event that is stored and was
         told to nobody, and whoever is connected to another broker notices nothing of it: the log is to be read again.
         """
-        if self._elections or not self._connection.clustered:
+        if not self._connection.clustered:
             return
-        self._elections = True
 
         def on_message(_message: Msg) -> None:
+            at_once()
             # not all members of a large job in the same moment
-            asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), elected)
+            asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), soon)
 
         try:
             await self._connection.listen(_ELECTED, on_message)

@@ -42,9 +42,11 @@ _EVENTS = {
 def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     """Return the subjects that a role may publish to, and those that it may subscribe to; services have all jobs."""
     if role == "system":
-        return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
+        elections = ["$SYS.REQ.SERVER.*.ROUTEZ", "$SYS.REQ.SERVER.*.RAFTZ", "$NRG.V.*"]
+        return [_INBOX, "$SYS.REQ.SERVER.PING", *elections], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
     hear = [_INBOX, f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"]
     say = [_INBOX, f"{_API}.STREAM.INFO.{STREAM}", f"{_API}.CONSUMER.DELETE.{STREAM}.*"]  # names cannot be guessed
+    say += ["$JS.FC.>"]  # flow control of a push consumer
     if role == "service":
         both = [f"{ROOT}.>", service_subject("*", "*"), "$SRV.>"]
         say += [f"{_API}.STREAM.{verb}.{STREAM}" for verb in ("CREATE", "UPDATE", "PURGE", "MSG.GET")]
@@ -52,7 +54,6 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
         return [*say, *both, f"{DATA}.>", "_INBOX.>"], [*hear, *both, f"{LIVE}.>"]
     hear += [f"{LIVE}.*.{job}.>"]
     say += [f"{_API}.CONSUMER.CREATE.{STREAM}.*.*.{job}.>"]  # the broker sees to it that this is the consumer's filter
-    say += ["$JS.FC.>"]  # flow control of such a consumer
     say += [f"{root_of(area)}.{job}.{area}.{what}" for area, kinds in _EVENTS[role].items() for what in kinds.split()]
     beats, lift = f"{ROOT}.{job}.heartbeat.", service_subject("log", "lift")
     if role == "worker":
