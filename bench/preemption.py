@@ -1,0 +1,41 @@
+"""What it costs those who train when Slurm takes a node or gives it back: `python bench/preemption.py --json`.
+
+Runs that scenario of tests/infra/test_slurm.py (it needs root and Slurm) and judges its gaps: how much longer than a
+usual step the longest one round each change of the world took. Exit status 1 if one is above 0.1 s.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import machine
+
+LIMIT = 0.1
+TEST = "tests/infra/test_slurm.py::test_a_job_of_higher_priority_takes_a_node_and_gives_it_back"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--preemptions", type=int, default=10)
+    parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
+    args = parser.parse_args()
+    with tempfile.NamedTemporaryFile("r") as times:
+        env = os.environ | {"REKNIT_TIMES": times.name, "REKNIT_PREEMPTIONS": str(args.preemptions)}
+        command = [sys.executable, "-m", "pytest", "-qmslow", TEST]
+        ran = subprocess.run(command, env=env, cwd=Path(__file__).resolve().parents[1], stdout=sys.stderr, check=False)
+        gaps = [json.loads(line)["seconds"] for line in times]
+    if ran.returncode or len(gaps) < 2 * args.preemptions:
+        parser.error(f"the scenario failed or was skipped (see above): {len(gaps)} gaps were measured")
+    document = {"machine": machine.describe(), "worst": max(gaps), "gaps": gaps}
+    print(json.dumps(document, indent=2) if args.json else f"worst: {max(gaps)} s, limit {LIMIT} s")
+    return int(max(gaps) > LIMIT)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
