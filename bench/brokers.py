@@ -26,7 +26,7 @@ from reknit.core.settings.child_process_env import to_env
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
 from support.clusters import Cluster
-from support.trainings import SCRIPT, Notes, all_calm, together
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
 
 LIMIT = 2.0
 

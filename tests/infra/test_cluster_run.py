@@ -33,6 +33,7 @@ def test_the_broker_that_leads_the_log_dies_and_the_run_ends_as_if_nothing_had_b
     notes = Notes(steps)
     (tmp_path / "brokers").mkdir()
     with Cluster(tmp_path / "brokers") as cluster:
+        asyncio.run(cluster.formed())
         hosts = cluster.endpoint.url.replace("nats://", "")
         flags = ("--nats", f"nats://reknit:p-one@{hosts}", "--job", "t", "--node", "n", "--nproc-per-node", "2")
         save = ("--checkpoint-every-seconds", "1")
@@ -90,6 +91,7 @@ def test_whichever_broker_is_killed_steps_go_on_and_a_death_is_mended(place: Pla
     notes = Notes(tmp_path / "steps")
     place.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
     with Cluster(tmp_path) as cluster:
+        asyncio.run(cluster.formed())
         flags = (f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}", "--job=t", "--node=n")
         place.start("run", *flags, "--nproc=3", str(place.script("train.py", SCRIPT)), "steps", "0.02", "9999", "-1")
         together(notes, 3)

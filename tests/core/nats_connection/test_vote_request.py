@@ -27,6 +27,7 @@ CASES = {
     "slow, or cut off from one only": ([A, B], "abc", None),
     "we are with the minority": ([A], "", None),
     "called already": ([replica(n, "", "", term=6) for n in "ab"], "ab", None),
+    "called, version 2.12": ([replica(n, "c", "", term=6) for n in "ab"], "ab", None),
     "called, and one lags": ([replica("a", "", "", term=6), replica("b", "", term=6)], "ab", None),
     "the call is on its way": ([replica("a", "", "", term=6), B], "ab", None),
 }

@@ -44,7 +44,8 @@ def vote_request(replicas: Sequence[Replica], routed: Collection[str]) -> bytes 
     if not names or any(names[key] in routed for key in silent):  # only slow, and it may lead
         return None
     term = max(one.term for one in replicas)
-    waiting = any(one.leader and one.term == term for one in replicas)
+    # By the last entry: older versions still name the dead leader in the term that a call has begun.
+    waiting = any(one.leader and one.pterm == term for one in replicas)
     split = all(one.voted_for for one in replicas)
     if not (waiting or split):
         return None
