@@ -9,10 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import json
-import os
-import signal
 import sys
 import tempfile
 import time
@@ -20,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import machine
+from job import wait_for
 from offspring import Offspring
 
 from reknit.core.settings.child_process_env import to_env
@@ -55,12 +53,10 @@ def measured(kills: int, folder: Path, cluster: Cluster, offspring: Offspring) -
         log, meta = asyncio.run(cluster.leader()), asyncio.run(cluster.formed())
         victim = {2: meta, 5: min({0, 1, 2} - {log, meta})}.get(turn % 6, log)
         clients = sorted(one.get("name", "") for one in cluster.monitored(victim, "connz")["connections"])
-        generation, pids = max(s.generation for s in notes.read()), offspring.alive(f"b{turn}")
-        at = time.time()
+        generation, at = max(s.generation for s in notes.read()), time.time()
         cluster.kill(victim)
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        offspring.kill(f"b{turn}")
+        wait_for("the next world", lambda old=generation: any(s.generation > old for s in notes.read()), 60.0)
         together(notes, 1)
         took = round(min(s.time for s in notes.read() if s.generation > generation) - at, 3)
         rows.append({"seconds": took, "led_log": victim == log, "led_cluster": victim == meta, "clients": clients})
