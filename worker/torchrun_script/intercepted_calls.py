@@ -34,7 +34,6 @@ from .loops.loop_steering import Around, Loop, Loops
 from .ranks import Ranks
 from .ring_interface import Run
 from .script_made_batches import Draw, DrawPlace, Round
-from .script_state import iterator_counters
 from .script_state.rank_zero_objects import RankZeroObject
 from .script_state.state_objects import Made
 from .steering import Steering
@@ -151,8 +150,6 @@ class Driver:
             self._learning.begins(loop, frame)
 
     def _starts(self, loop: Loop) -> None:
-        if self.steers and (self.steering is None or loop.id == self.steering.rounds.loop):
-            iterator_counters.watch(loop)
         if self.steering is not None:
             self.steering.starts(loop, sys._getframe(2))  # noqa: SLF001 - the function that it is in
 

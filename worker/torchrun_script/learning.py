@@ -26,7 +26,7 @@ from .collectives.process_group import Given
 from .distributed_model import SteeredModel
 from .loops.loop_steering import Around, Loops
 from .script_made_batches import DrawPlace
-from .script_state import iterator_counters, script_variables
+from .script_state import iterator_state, script_variables
 
 _Key = tuple[str, int]
 _Buffer = tuple[torch.nn.Module, str, torch.Tensor, torch.Tensor]
@@ -136,6 +136,8 @@ class Learning:
                 else:
                     one.loop.pulls += one.pulling
         if not self._calls:
+            for one in around if isinstance(feed, Feed) and feed.pulls == 1 else ():
+                iterator_state.begin_step(one, around)
             self._buffers = [(b, b.detach().clone()) for model in SteeredModel.made for b in model.buffers()]
         fetched.feed, fetched.batch, fetched.around = feed, batch, around
         self._since.append(_Fetched(feed, around=around))
@@ -173,6 +175,9 @@ class Learning:
                 + (", but the weights have changed" if now != self._weights else ""),
                 hint=f"reknit needs an optimizer of torch.optim: {USE_THE_RING}",
             )
+        for loop in around.values():
+            if loop is not None and loop.own is not None:
+                loop.own.in_step = True
         items = {key: (loop.count, loop.item) for key, loop in around.items() if loop is not None}
         self._calls.append(_Call(self._fetched.pulls, self._fetched.batch, frozenset(around), items))
 
@@ -270,8 +275,7 @@ class Learning:
             if held.get(name) is not buffer or not torch.equal(buffer, value):
                 with torch.no_grad():
                     held[name] = buffer.copy_(value)
-        with iterator_counters.spared(at.loop):
-            script_variables.put_back(self._kept[at.place.id])
+        script_variables.put_back(self._kept[at.place.id])
         given: dict[int, tuple[Any, Any]] = {}
         for call in self._calls:
             count, item = call.items.get(_key(at), (0, None))

@@ -65,6 +65,12 @@ class RingRun:
         assert self._batches is not None
         return step % self._batches.course.steps_an_epoch * self._rounds
 
+    @property
+    def steps_an_epoch(self) -> int:
+        """See `ring_interface.Run`."""
+        assert self._batches is not None
+        return self._batches.course.steps_an_epoch
+
     def rounds_in(self, step: int) -> int:
         """See `ring_interface.Run`."""
         assert self._batches is not None

@@ -39,6 +39,10 @@ class Run(Protocol):
     def rounds_before(self, step: int) -> int:
         """Rounds of the loop between the beginning of its epoch and this step."""
 
+    @property
+    def steps_an_epoch(self) -> int:
+        """The same in each."""
+
     def rounds_in(self, step: int) -> int:
         """Rounds of a slot in this step."""
 

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 
 from reknit.core.errors import UsageError
-from reknit.worker.state import serialization
 
 from .batches.batch_feed import Feed
 from .batches.fetched_ahead import FetchedAhead
@@ -25,9 +24,10 @@ from .ranks import Ranks
 from .ring_interface import Run
 from .ring_steps import RingSteps
 from .script_made_batches import DrawPlace
-from .script_state import iterator_counters, script_variables
+from .script_state import iterator_state, script_variables
+from .script_state.fast_forward import FastForward
 from .script_state.leftover_gradients import LeftOver
-from .script_state.script_place import ScriptPlace, Travelling, seek, variables_at
+from .script_state.script_place import ScriptPlace, Travelling, seek
 from .script_state.state_objects import LooseTensors, name_all
 from .script_state.zero_variables import ZeroVariables
 from .side_effects_only_round import without_trace
@@ -71,14 +71,12 @@ class Steering:
         self.unopened = False
         self._inner_id = learned.inner
         self._inner: tuple[Loop, FrameType, script_variables.Kept] | None = None  # it, and what there was when it began
-        self._skipped = 0
-        self._came: tuple[bool, dict[str, Any]] | None = None  # see `ScriptPlace.begun`; the others' variables
+        self._since, self._rewinds = 0, False  # see `ScriptPlace`, `IteratorState.rewind`
         self._over = False
         self._feed, self._dataset = learned.feed, learned.feed.loader.dataset
         self.draws_at = learned.feed.place if isinstance(learned.feed, DrawPlace) else ""
         self._outer: tuple[Position, ...] = ()
         self._ended = False
-        self._state: tuple[Any, bytearray] | None = None
         self._seeking: dict[str, Position] = {}
         objects = name_all(SteeredModel.made, made, script_variables.modules(self._frame))
         self.left_over = LeftOver([one for model in SteeredModel.made for one in model.parameters()])
@@ -86,6 +84,7 @@ class Steering:
         objects |= {"loose_tensors": self._loose, "left_over": self.left_over}
         steps = run.begin(objects, learned.feed.loader, learned.rounds.rounds, self._own)
         self.steps = RingSteps(run, steps, learned.rounds, spare, asks=learned.asks)
+        self._forward = FastForward(run.tracked)
         self.used = True
 
     @property
@@ -103,57 +102,51 @@ class Steering:
         """
         self.steps.next_step()
         coming = self._own.coming
-        # an iterator that counts has begun already: it must begin anew, with the others' counts
-        anew = at.loop is not None and bool(at.loop.counters) and self.steps.number > 0
+        # an iterator of the script's has begun already: it must begin anew, with the others' values
+        anew = at.loop is not None and at.loop.own is not None and self.steps.number > 0
         away, self._seeking = seek(self._loops.around(at.frame), coming, self.rounds.loop, anew=anew)
-        if away is not None:  # what the script does on its way there changes a state that is the others' already
-            captured = serialization.capture(self._run.tracked)
-            memory = bytearray(captured.layout.total)
-            serialization.write(captured, memory)
-            self._state = captured.layout, memory
+        if away is not None:
+            self._forward.keep_state()
             self._loops.go_on(away)
-        self._take_over(at)
-        before = self._run.rounds_before(self.steps.number)
         drawn = at.loop.count if self.rounds.drawn and at.loop is not None else 0
-        if drawn > max(before, len(self._given)):
+        if drawn > max(self._run.rounds_before(self.steps.number), len(self._given)):
             raise UsageError(
                 f"the loop at {self.rounds.loop} has left out {drawn - len(self._given)} batches before it trained",
                 hint="reknit goes on in mid epoch by itself: begin with a whole epoch, not with the script's own place",
             )
-        if coming is not None and before and drawn and at.loop is not None:
-            self._skipped = at.loop.skip = before - drawn
-            self._given.clear()
-            self.steps.open()
+        if coming is not None and self._take_over(at, coming, drawn) and at.loop is not None:
+            if not self.rounds.drawn:
+                at.loop.seek = next((to for to in coming.loops if to.loop == self.rounds.loop), None)
             self._loops.go_on(at)
-        if coming is not None and not self.rounds.drawn and at.loop is not None:
-            at.loop.seek = next((to for to in coming.loops if to.loop == self.rounds.loop), None)
-            self.unopened = True
-            self._loops.go_on(at)
+        self.unopened = not self.rounds.drawn  # an evaluation may come before the script asks for its batches
         if self.rounds.drawn:
             self.steps.open()
-        else:  # an evaluation may come before the script asks for its batches
-            self.unopened = True
-        self._kept, self._came = script_variables.keep(at.frame), None
+        self._kept = script_variables.keep(at.frame)
         self._repeat(at)
 
-    def _take_over(self, at: Around) -> None:
-        """The script is where the others are, but for the rounds of the loop over the batches."""
-        coming, self._own.coming = self._own.coming, None
-        if self._state is not None:
-            serialization.load(self._run.tracked, *self._state)
-            self._state = None
-        if coming is not None:
-            first = self._ranks.first
-            self._zero.kept = {} if first else coming.zero
-            variables = coming.variables | (coming.zero if first else {})
-            script_variables.take_over(at.frame, variables)
-            self._came = (coming.begun, variables) if self.rounds.drawn else None
-
-    def _passed_over(self, frame: FrameType, *, begun: bool) -> None:
-        """The rounds that the others have behind them went through the script's iterator, which may have counted."""
-        if self._came is not None and self._came[0] == begun:
-            script_variables.take_over(frame, self._came[1])
-            self._came = None
+    def _take_over(self, at: Around, coming: ScriptPlace, drawn: int) -> bool:
+        """The script is where the others are, but for its loop over batches; False: that is there, too."""
+        self._own.coming = None
+        self._forward.restore_state()
+        if self._ranks.first:
+            coming = dataclasses.replace(coming, variables=coming.variables | coming.zero, zero={})
+        script_variables.take_over(at.frame, coming.variables)
+        self._zero.hear(coming.zero, None, at.frame)
+        run, step = self._run, self.steps.number
+        epochs, into = divmod(step, run.steps_an_epoch)
+        self._since = coming.since if coming.since >= 0 else step - into
+        last = step - into + run.steps_an_epoch - 1
+        an_epoch = run.rounds_before(last) + (run.rounds_in(last) if epochs else self.rounds.rounds)
+        rounds = None
+        if self.rounds.drawn and at.loop is not None:
+            rounds = range(drawn, (step - self._since) // run.steps_an_epoch * an_epoch + run.rounds_before(step))
+            if drawn and not rounds.stop:
+                return False
+            at.loop.skip = len(rounds)
+        self._given.clear()
+        self._forward.plan(at, rounds, coming, an_epoch=an_epoch, epochs=epochs)
+        self.unopened = True
+        return True
 
     # ------------------------------------------------------------------------------------------------------- batches
 
@@ -171,7 +164,7 @@ class Steering:
         """A round of a loop begins."""
         if loop == self.rounds.loop and (self.steps.complete or self._kept is None):
             self._frame = frame
-            self._passed_over(frame, begun=True)
+            self._forward.round_begins(frame)
             self._kept = script_variables.keep(frame)
 
     def trains_with(self, place: DrawPlace, around: list[Around]) -> bool:
@@ -184,25 +177,26 @@ class Steering:
         if at is None:  # also where one function both trains and measures, with another dataset
             return feed.plain()
         if self._ahead is None or at.loop is None:
-            return self._next_batch(feed, at)
-        return self._ahead.give(at.loop, lambda: self._next_batch(feed, at))
+            return self._next_batch(feed, at, around)
+        return self._ahead.give(at.loop, lambda: self._next_batch(feed, at, around))
 
-    def _next_batch(self, feed: Feed | DrawPlace, at: Around) -> Any:
-        anew, self._feed = feed is not self._feed, feed
-        if self._skipped:
-            self._skipped -= 1
-            return self.steps.spare
-        self._passed_over(at.frame, begun=False)
+    def _next_batch(self, feed: Feed | DrawPlace, at: Around, around: list[Around]) -> Any:
+        # who has begun anew before the end was told need not be told
+        endless, self._feed = feed.endless or feed is not self._feed, feed
         if not self.steps.queue:
             if self._own.coming is not None:
-                return self._come_to(at)
-            if self.unopened:
+                self._come_to(at, self._own.coming)
+            if not self.unopened:
+                self._begin_step(at, endless=endless)
+            elif self._forward.passes(anew=endless, ends=not feed.endless):
+                return self.steps.spare
+            else:
                 self.unopened = False
                 self.steps.open()
-            else:
-                # who has begun anew before the end was told need not be told
-                self._begin_step(at, endless=feed.endless or anew)
-        self._pulled = self.steps.queue.popleft()
+            iterator_state.begin_step(at, around)
+        elif self._rewinds and at.loop is not None and at.loop.own is not None:
+            at.loop.own.rewind()
+        self._pulled, self._rewinds = self.steps.queue.popleft(), False
         return self._pulled
 
     def _training(self, around: list[Around]) -> Around | None:
@@ -210,21 +204,16 @@ class Steering:
         at = next((one for one in around if one.place.id == self.rounds.loop), None)
         return None if at is None or (self.rounds.drawn and not at.pulling) else at
 
-    def _come_to(self, at: Around) -> Any:
+    def _come_to(self, at: Around, coming: ScriptPlace) -> None:
         """The script has found its way to the others."""
         self._frame, self._loop = at.frame, at.loop
         self._loose.follow(at.frame)
         self._given.clear()
-        self._take_over(at)
+        self._take_over(at, coming, 0)
         if not self.rounds.drawn:  # its variables are those of a round that begins
             if at.loop is not None:
                 at.loop.again.append(at.loop.item)
-            self.unopened = True
             self._loops.go_on(at)
-        self.steps.open()
-        assert at.loop is not None
-        self._skipped = at.loop.skip = self._run.rounds_before(self.steps.number)
-        return self._next_batch(self._feed, at)
 
     def _begin_step(self, at: Around, *, endless: bool) -> None:
         if not self.steps.complete:
@@ -234,6 +223,7 @@ class Steering:
             )
         if self.steps.ends_epoch and not self._over:
             self._over = True
+            self._forward.note_generators(at, new_epoch=False)
             if not endless:
                 raise StopIteration
         if not self._over and at.loop is not self._loop and not isinstance(self._dataset, DrawPlace):
@@ -245,7 +235,9 @@ class Steering:
         if self._over and self._inner is not None:  # what the script does between two epochs it has done once
             loop, frame, _ = self._inner
             self._inner = loop, frame, script_variables.keep(frame)
-        self._over = False
+        if self._over:
+            self._forward.note_generators(at, new_epoch=True)
+        self._over, self._since = False, self._since if at.loop is self._loop else self.steps.number + 1
         moved = not self.rounds.drawn or at.loop is not self._loop  # else the loops around it are where they were
         self._frame, self._loop = at.frame, at.loop
         self._loose.follow(at.frame)
@@ -281,6 +273,8 @@ class Steering:
             )
         if at.loop is not None:
             self._given.setdefault(at.loop.count, (at.loop.item, self._pulled))
+            if at.loop.own is not None:
+                at.loop.own.in_step = bool(self.steps.queue) and self._ahead is None
         if self.steps.backward(loss, options):
             self._end_slot(at, frame)
 
@@ -299,8 +293,7 @@ class Steering:
             return
         self._repeat_inner(frame)
         if self._kept is not None:
-            with iterator_counters.spared(at.loop):
-                script_variables.put_back(self._kept)
+            script_variables.put_back(self._kept)
         self._repeat(at)
 
     def _tell(self) -> dict[str, Any]:
@@ -337,9 +330,10 @@ class Steering:
         if at.loop is not None:
             if self.rounds.drawn:
                 pairs = zip(self._given.values(), self.steps.queue, strict=False)
-                again = [swap(item, old, new) for (item, old), new in pairs]
+                again = [swap(item, old, new, own=at.loop.own is not None) for (item, old), new in pairs]
                 if any(item is DRAW for item in again):  # the loop's chain makes something else of a batch
-                    again = [DRAW] * len(self.steps.queue)
+                    iterator_state.check_repeatable(at.loop)
+                    again, self._rewinds = [DRAW] * len(self.steps.queue), self._ahead is None
                 else:
                     self.steps.queue.clear()
                 at.loop.again.extend(again)
@@ -367,7 +361,7 @@ class Steering:
             UsageError: it was in the middle of a step.
         """
         # else it has no round for the others' place, or none behind it: there is no more
-        if not self.steps.complete and self._state is None and not self.unopened:
+        if not self.steps.complete and not self._forward.holds_state and not self.unopened:
             raise UsageError(
                 f"the script has ended in the middle of step {self.steps.number}: it has caught an error, it seems",
                 hint="let errors end the script, which is started again: `except Exception: …; raise`",
@@ -375,14 +369,16 @@ class Steering:
         self._ended = True
         if self.steps.ends_epoch:
             self._outer = tuple(dataclasses.replace(one, done=True) for one in self._outer[:1])
+            self._since = -1 if self._outer else self._since
         elif self._outer and self._outer[-1].loop == self.rounds.loop:  # a round for each step
             self._outer = (*self._outer[:-1], dataclasses.replace(self._outer[-1], done=True))
 
     def _place(self) -> ScriptPlace:
         """Where the script is."""
         loops = self._outer if self._ended else self._place_of_loops()
-        variables = variables_at(self._kept, self._frame, self._first)
-        return ScriptPlace(loops, variables, self._zero.kept, begun=self._kept is not None)
+        with script_variables.as_it_was(self._kept, self._frame):
+            variables, zero = script_variables.export(self._frame, self._first), self._zero.now(self._frame)
+        return ScriptPlace(loops, variables, zero, self._kept is not None, self._since, self._forward.cycles)
 
     def _place_of_loops(self) -> tuple[Position, ...]:
         around = self._loops.around(self._frame)

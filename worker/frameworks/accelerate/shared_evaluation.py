@@ -18,12 +18,15 @@ import torch
 import xxhash
 
 from reknit.core import msgpack_codec
+from reknit.core.errors import UsageError
 from reknit.worker.data.batches import seed_all
 from reknit.worker.script import value_snapshot
 from reknit.worker.state.digest import WeightsDigest
 from reknit.worker.torchrun_script.collectives.collective_input_exchange import MOST_BYTES
 from reknit.worker.torchrun_script.collectives.each_rank import Others
+from reknit.worker.torchrun_script.collectives.mutable_object import watched
 from reknit.worker.torchrun_script.collectives.process_group import Given
+from reknit.worker.torchrun_script.collectives.reachable_objects import Finder
 from reknit.worker.torchrun_script.intercepted_calls import Driver
 from reknit.worker.torchrun_script.loops.loop_steering import Unshared
 from reknit.worker.torchrun_script.script_state import script_variables
@@ -57,31 +60,41 @@ class SharedEvaluation(Unshared):
             return super().__iter__()
         ours = isinstance(loader, SharedLoader) and driver.steers and driver.steering is not None
         if ours and all(map(_is_known, used)) and (count := loader.count()) > driver.scope.size > 1:
-            return self._batches(count, [getattr(one, "__self__", one) for one in used])
+            return self._batches(count, self._used())
         return super().__iter__()
 
     def _batches(self, count: int, used: list[Any]) -> Iterator[tuple[bool, Any]]:
         seed, size = int(torch.randint(1 << 62, (), device="cpu")), self._driver.scope.size
-        shares = self._shares(count - 1, seed, used)
-        for number in range(count - 1) if shares else ():
-            seed_all(seed - number - 1)
-            yield True, value_snapshot.decoded(shares[number % size][number // size])
-        for batch in self._read(range(count - 1 if shares else 0, count), seed):
+        modules = [part for one in used if isinstance(one, torch.nn.Module) for part in one.modules()]
+        digest = _digest(used, modules)
+        shares, given = self._shares(count - 1, seed, modules, digest), 0
+        while shares and given < count - 1:
+            seed_all(seed - given - 1)
+            yield True, value_snapshot.decoded(shares[given % size][given // size])
+            given += 1
+            if given in {1, count - 1} and _digest(self._used(), modules) != digest:
+                if given == 1:  # nothing was given yet that came of what is changed now
+                    break
+                raise UsageError(
+                    "an evaluation has changed its model behind the gather, and later batches were computed before",
+                    hint="call the model in a function of your own there: then each worker computes all batches",
+                )
+        for batch in self._read(range(given, count), seed):
             yield False, batch
+
+    def _used(self) -> list[Any]:
+        return [getattr(one, "__self__", one) for one in self._uses()]
 
     def _read(self, numbers: Sequence[int], seed: int) -> Iterator[Any]:
         for number, batch in zip(numbers, self.loader.seeded(numbers, seed), strict=True):
             seed_all(seed - number - 1)
             yield batch
 
-    def _shares(self, count: int, seed: int, used: list[Any]) -> list[list[Any]]:
+    def _shares(self, count: int, seed: int, modules: list[torch.nn.Module], digest: str) -> list[list[Any]]:
         """For each process, what is gathered of its batches among the first `count`; empty if one cannot tell it."""
         scope, code = self._driver.scope, self._compute.__code__
-        modules = [part for one in used if isinstance(one, torch.nn.Module) for part in one.modules()]
         # workers that differ in anything take nothing from each other
-        others = self._others(
-            f"{code.co_qualname}:{code.co_firstlineno}/{self.loader.id}/{seed}/{_digest(used, modules)}"
-        )
+        others = self._others(f"{code.co_qualname}:{code.co_firstlineno}/{self.loader.id}/{seed}/{digest}")
         if others is None:
             return []
         while True:
@@ -104,21 +117,27 @@ class SharedEvaluation(Unshared):
         """What is gathered of these batches, encoded; empty if everybody has to compute it."""
         if any(part._forward_hooks or part._forward_pre_hooks for part in modules):  # noqa: SLF001 - no public name
             return b""
-        kept = script_variables.keep(sys._getframe())  # noqa: SLF001 - the script's frames are around this one
-        script_variables.keep_modules(kept, modules)
+        homes = (sys.modules.get(name) for name in {type(part).__module__ for part in modules})
+        own = [vars(one) for one in homes if script_variables.is_the_scripts(getattr(one, "__file__", None) or "")]
+        own.append(self._compute.__globals__)
+        touched = {id(one) for part in modules for one in part.buffers(recurse=False)}  # batch norm counts no change
+        finder = Finder(frozenset(map(id, own)), touched)
+        finder.look([self._compute, *modules, *own])
+        before = [(cell, cell.take()) for cell in finder.cells]
         found: list[Any] = []
         size = 0
-        for batch in self._read(numbers, seed):
-            found.append(value_snapshot.encode(self._compute(batch), "gathered"))
-            size += len(msgpack_codec.pack(found[-1])) + 1
-            large = size * len(numbers) > MOST_BYTES * len(found)
-            if large or found[-1] is None or (len(found) == 1 and script_variables.changed(kept)):
-                found = []
-                break
-        if script_variables.changed(kept):
-            script_variables.put_back(kept)
-            return b""
-        return msgpack_codec.pack(found) if found else b""
+        with watched(touched):
+            for batch in self._read(numbers, seed):
+                found.append(value_snapshot.encode(self._compute(batch), "gathered"))
+                size += len(msgpack_codec.pack(found[-1])) + 1
+                stays = len(found) > 1 or all(cell.take() is kept for cell, kept in before)
+                if not stays or found[-1] is None or size * len(numbers) > MOST_BYTES * len(found):
+                    found = []
+                    break
+        changed = [(cell, kept) for cell, kept in before if cell.take() is not kept]
+        for cell, kept in changed:
+            cell.put(kept)
+        return msgpack_codec.pack(found) if found and not changed else b""
 
 
 def _is_known(used: Any) -> bool:

@@ -71,7 +71,8 @@ class Loop:
         made: that the script has made itself for them.
         stale: tells of an item just drawn whether it was made of a batch that was given only to get the one before it.
         past: what it has given; None: that is not noted.
-        draw, counters: see `iterator_counters`.
+        own: an `IteratorState`, if code of the script's stands between it and a loader.
+        number: the next one of an outermost `enumerate`.
     """
 
     def __init__(self, id_: str, iterable: Iterable[Any], begins: Callable[[str, FrameType], None]) -> None:
@@ -83,14 +84,13 @@ class Loop:
         self.again: collections.deque[Any] = collections.deque()
         self.seek: Any = None  # a `Position`
         self.stale: Callable[[], bool] | None = None
-        self.draw: Callable[[Loop, Iterator[Any], bool], Any] = lambda _loop, source, _again: next(source)
-        self.counters: dict[str, Any] = {}
+        self.own: Any = None
         self._begins = begins
-        self._number: int | None = None
+        self.number: int | None = None
         self.iterable = iterable
         if type(iterable) is enumerate:  # its numbers are those of the rounds, however often one is gone through
             rest: Any = iterable.__reduce__()
-            self.iterable, self._number = rest[1]
+            self.iterable, self.number = rest[1]
 
     def items(self) -> Iterator[Any]:
         """What the script's loop goes through."""
@@ -102,9 +102,9 @@ class Loop:
             for drawn in self._drawn(source):
                 self.count += 1
                 item = drawn
-                if self._number is not None:
-                    item = self._number, drawn
-                    self._number += 1
+                if self.number is not None:
+                    item = self.number, drawn
+                    self.number += 1
                 if self.skip:
                     self.skip -= 1
                     continue
@@ -117,8 +117,10 @@ class Loop:
                 while self.again:
                     item = self.again.popleft()
                     if item is DRAW:
-                        item = self.draw(self, source, True)
-                        item = item if self._number is None else (self._number - 1 - len(self.again), item)
+                        item = next(source)
+                        item = item if self.number is None else (self.number - 1 - len(self.again), item)
+                    elif self.own is not None:
+                        self.own.passed_by(self.count - len(self.again))
                     yield item
                 if self.seek is not None:
                     break
@@ -128,7 +130,7 @@ class Loop:
     def _drawn(self, source: Iterator[Any]) -> Iterator[Any]:
         with contextlib.suppress(StopIteration):
             while True:
-                yield self.draw(self, source, False)
+                yield next(source) if self.own is None else self.own.draw(source, self.count + 1)
 
     def _fresh(self, source: Iterator[Any]) -> Iterator[Any]:
         for item in source:
@@ -154,10 +156,10 @@ class Loop:
             there = drawn == to.value if to.value is not None else self.count + 1 >= to.count
             if there:
                 self.count = to.count - 1 + to.done
-                self._number = None if self._number is None else self._number + to.done
+                self.number = None if self.number is None else self.number + to.done
                 return source if to.done else itertools.chain((drawn,), source)
             self.count += 1
-            self._number = None if self._number is None else self._number + 1
+            self.number = None if self.number is None else self.number + 1
         raise UsageError(
             f"the others are in round {to.count} of the loop at {self.id}"
             + (f", with {to.value!r}" if to.value is not None else "")
@@ -283,13 +285,17 @@ class Loops:
 _ITEMS = Loop.items.__code__
 
 
-def swap(item: Any, old: Any, new: Any) -> Any:
-    """An item of a loop with another batch in it; `DRAW` if the old one is not in it."""
+def swap(item: Any, old: Any, new: Any, *, own: bool = False) -> Any:
+    """An item of a loop with another batch in it; `DRAW` if the old one is not in it.
+
+    Likewise if an iterator of the script's `own` has put more than plain values beside it: it may be made of the batch.
+    """
     if item is old:
         return new
     if type(item) in (tuple, list):
-        parts = [swap(part, old, new) for part in item]
-        if all(part is DRAW for part in parts):
+        parts = [swap(part, old, new, own=own) for part in item]
+        beside = [was for was, part in zip(item, parts, strict=True) if part is DRAW]
+        if len(beside) == len(parts) or (own and not all(isinstance(one, _PLAIN) for one in beside)):
             return DRAW
         return type(item)(was if part is DRAW else part for was, part in zip(item, parts, strict=True))
     return DRAW

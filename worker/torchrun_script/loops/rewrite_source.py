@@ -136,7 +136,8 @@ class _Rewriter(ast.NodeTransformer):
     # ----------------------------------------------------------------------------------------------------- loops
 
     def visit_For(self, node: ast.For) -> ast.AST:
-        if not _calls(node.body):  # nothing in there could ask for another round
+        yields = any(isinstance(part, ast.Yield) for part in ast.walk(node))
+        if not _calls(node.body) and not yields:  # nothing in there could ask for another round
             self.generic_visit(node)
             return node
         place = self._place(node, repeats=False)

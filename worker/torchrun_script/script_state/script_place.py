@@ -16,8 +16,6 @@ from reknit.core.errors import UsageError
 from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from reknit.worker.torchrun_script.loops.loop_steering import Around, Position
 
-from . import script_variables
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ScriptPlace:
@@ -28,25 +26,30 @@ class ScriptPlace:
         variables: path -> coded value.
         zero: the same of what is otherwise with process 0.
         begun: the values are those after the loop has drawn its item; else those when it asks the loader for it.
+        since: step with which the loop over the batches began, which may last for several epochs; -1: it begins anew.
+        cycles: see `FastForward`.
     """
 
     loops: tuple[Position, ...]
     variables: dict[str, Any]
     zero: dict[str, Any] = dataclasses.field(default_factory=dict)
     begun: bool = False
+    since: int = -1
+    cycles: bool = False
 
 
 def pack(place: ScriptPlace) -> bytes:
     """Bytes for the way."""
     loops = [[one.loop, one.count, one.value, one.done] for one in place.loops]
-    return msgpack_codec.pack({"loops": loops, "variables": place.variables, "zero": place.zero, "begun": place.begun})
+    iterator = [place.begun, place.since, place.cycles]
+    return msgpack_codec.pack({"loops": loops, "variables": place.variables, "zero": place.zero, "iterator": iterator})
 
 
 def unpack(data: bytes) -> ScriptPlace:
     """What `pack` was given."""
     held = msgpack_codec.unpack(data)
     loops = tuple(Position(*one) for one in held["loops"])
-    return ScriptPlace(loops, dict(held["variables"]), dict(held["zero"]), bool(held.get("begun")))
+    return ScriptPlace(loops, dict(held["variables"]), dict(held["zero"]), *held.get("iterator", ()))
 
 
 def seek(
@@ -141,11 +144,3 @@ class Travelling(OwnVariables):
 
     def take_over(self) -> None:
         """The driver does, when the script is there."""
-
-
-def variables_at(
-    kept: script_variables.Kept | None, frame: FrameType | None, first: dict[str, object]
-) -> dict[str, Any]:
-    """What has changed since training began, as it was when the round began; `kept` is None between two rounds."""
-    with script_variables.as_it_was(kept, frame):
-        return script_variables.export(frame, first)

@@ -17,8 +17,10 @@ import collections
 import contextlib
 import ctypes
 import dataclasses
+import functools
+import operator
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
@@ -92,29 +94,29 @@ def keep(frame: FrameType | None) -> Kept:
     return kept
 
 
-def keep_modules(kept: Kept, modules: Iterable[torch.nn.Module]) -> None:
-    """Note also what networks hold beside their parameters."""
-    for module in modules:
-        for value in (vars(module), *vars(module).values(), *module.buffers(recurse=False)):
-            if isinstance(value, _Container):
-                kept.containers.append((value, value.copy()))
-            elif isinstance(value, torch.Tensor) and value.layout is torch.strided:
-                kept.tensors.append((value, value_snapshot.version(value), value.detach().clone()))
-            elif _OBJECT[type(value)] and hasattr(value, "__dict__"):
-                inside = (vars(value), *vars(value).values())
-                kept.containers += [(one, one.copy()) for one in inside if isinstance(one, _Container)]
-
-
-def changed(kept: Kept) -> bool:
-    """True if something is not as it was kept."""
-    other = [tensor for tensor, _, copy in kept.tensors if not torch.equal(tensor, copy)]
-    torch.autograd.graph.increment_version(other)  # `put_back` goes by it, and batch norm does not count
+def changes(kept: Kept) -> Callable[[], None]:
+    """Return what makes the changes since then once more, and no others."""
+    again: list[Callable[[], object]] = []
     for space, before, _ in kept.spaces:
         names = space.holder.f_locals if isinstance(space.holder, FrameType) else space.names
-        if any(names.get(name, _MISSING) is not value for name, value in before.items()):
-            return True
-    same = (len(one) == was if isinstance(was, int) else _holds(one, was) for one, was in kept.containers)
-    return bool(other) or not all(same)
+        new = [name for name, value in before.items() if names.get(name, value) is not value]
+        again += [functools.partial(Variable("", space.holder, name).set, names[name]) for name in new]
+    for one, was in kept.containers:
+        if isinstance(one, dict):
+            items = {key: value for key, value in one.items() if was.get(key, _MISSING) is not value}
+            again += [functools.partial(operator.setitem, one, key, value) for key, value in items.items()]
+        elif isinstance(one, list) and len(one) > (length := was if isinstance(was, int) else len(was)):
+            again.append(functools.partial(one.extend, one[length:]))
+        elif not isinstance(was, int) and not _holds(one, was):
+            again.append(functools.partial(put_back, Kept([], [(one, one.copy())], [])))
+    other = [tensor for tensor, version, _ in kept.tensors if value_snapshot.version(tensor) != version]
+    again += [functools.partial(tensor.copy_, tensor.clone()) for tensor in other]
+
+    def make() -> None:
+        for change in again:
+            change()
+
+    return make
 
 
 def put_back(kept: Kept) -> None:
@@ -161,10 +163,9 @@ def _put_back_locals(frame: FrameType, before: dict[str, Any]) -> None:
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
-def marks(frame: FrameType | None, only: Container[str] | None = None) -> dict[str, object]:
-    """Something for each variable, or for `only` these paths, that is equal as long as it holds the same."""
-    asked = (one for one in variables(frame) if only is None or one.path in only)
-    return {one.path: value_snapshot.mark(one.get()) for one in asked}
+def marks(frame: FrameType | None) -> dict[str, object]:
+    """Something for each variable that is equal as long as it holds the same."""
+    return {one.path: value_snapshot.mark(one.get()) for one in variables(frame)}
 
 
 def export(frame: FrameType | None, first: dict[str, object], now: dict[str, object] | None = None) -> dict[str, Any]:
@@ -285,7 +286,7 @@ def _opened(path: str, value: Any) -> _Space | _Table | None:
 def _functions_and_modules(frame: FrameType | None) -> Iterator[_Space]:
     modules: dict[int, dict[str, Any]] = {}
     while frame is not None:
-        if _OWN_FILE[frame.f_code.co_filename]:
+        if OWN_FILE[frame.f_code.co_filename]:
             modules[id(frame.f_globals)] = frame.f_globals
             if frame.f_code.co_name != "<module>":
                 yield _Space(f"{frame.f_code.co_qualname}().", frame, frame.f_locals)
@@ -362,7 +363,7 @@ def _holds(container: Any, before: Any) -> bool:
     return len(container) == len(before) and all(a is b for a, b in zip(container, before, strict=True))
 
 
-_OWN_FILE = _Known(is_the_scripts)
+OWN_FILE = _Known(is_the_scripts)
 _OWN_MODULE = _Known(lambda module: is_the_scripts(getattr(module, "__file__", None) or ""))
 _SCALAR = _Known(lambda kind: issubclass(kind, _SCALARS))
 _OBJECT = _Known(_are_objects)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Container
 from types import FrameType
 from typing import Any, Protocol
 
@@ -38,7 +39,7 @@ class ZeroVariables:
 
     Attributes:
         due: process 0 is here, and may have changed something of its own since it was last sent.
-        kept: path -> coded value, of what is otherwise there than here.
+        kept: path -> coded values there and here when it was told, of what is otherwise there than here.
     """
 
     def __init__(self, first: dict[str, object]) -> None:
@@ -65,15 +66,48 @@ class ZeroVariables:
     def hear(self, told: dict[str, Any], kept: Kept | None, frame: FrameType | None) -> None:
         """Process 0 has these values, elsewhere, at the same place of the script."""
         with script_variables.as_it_was(kept, frame):
-            here = script_variables.marks(frame, told)
-        for path, coded in told.items():
-            self.kept.pop(path, None)
-            of_worker = _OF_WORKER.search(path.rpartition(".")[2])
-            if not of_worker and here.get(path) != value_snapshot.mark(value_snapshot.decoded(coded)):
-                self.kept[path] = coded
+            here = _values(frame, told)
+            for path, coded in told.items():
+                self.kept.pop(path, None)
+                same = path in here and _same(here[path], value_snapshot.decoded(coded))
+                if not same and not _OF_WORKER.search(path.rpartition(".")[2]):
+                    self.kept[path] = coded, value_snapshot.encode(here[path], path) if path in here else None
+
+    def now(self, frame: FrameType | None) -> dict[str, Any]:
+        """Path -> coded value of what is otherwise with process 0, with all that has changed here since it was told."""
+        here, found = _values(frame, self.kept) if self.kept else {}, {}
+        for path, (theirs, base) in self.kept.items():
+            found[path] = theirs
+            if base is not None and path in here and value_snapshot.encode(here[path], path) != base:
+                value = merged(value_snapshot.decoded(base), value_snapshot.decoded(theirs), here[path])
+                found[path] = value_snapshot.encode(value, path)
+        return {path: coded for path, coded in found.items() if coded is not None}
 
     def take_over(self, frame: FrameType | None) -> None:
         """This worker does from now on what process 0 does."""
         if self.kept:
-            script_variables.take_over(frame, self.kept)
+            script_variables.take_over(frame, self.now(frame))
             self.kept = {}
+
+
+def merged(base: Any, theirs: Any, ours: Any) -> Any:
+    """Three-way merge: process 0 had `theirs` when we had `base`. Where both differ from that, ours is the newer."""
+    if _same(ours, base):
+        return theirs
+    if all(isinstance(one, dict) for one in (base, theirs, ours)):
+        both = {key: merged(base[key], theirs[key], ours[key]) for key in ours if key in base and key in theirs}
+        return {**ours, **{key: theirs[key] for key in theirs if key not in base and key not in ours}, **both}
+    if all(isinstance(one, list) for one in (base, theirs, ours)):
+        if _same(ours[: len(base)], base):
+            return theirs + ours[len(base) :]
+        if len(base) == len(theirs) == len(ours):
+            return list(map(merged, base, theirs, ours))
+    return ours
+
+
+def _same(one: Any, other: Any) -> bool:
+    return value_snapshot.mark(one) == value_snapshot.mark(other)
+
+
+def _values(frame: FrameType | None, paths: Container[str]) -> dict[str, Any]:
+    return {one.path: one.get() for one in script_variables.variables(frame) if one.path in paths}
