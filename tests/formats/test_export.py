@@ -255,3 +255,12 @@ def test_a_damaged_checkpoint_is_passed_over_or_named(tmp_path: Path) -> None:
     for folder in (tmp_path, tmp_path / "job"):
         with pytest.warns(UserWarning, match=r"newer checkpoint was skipped: .*damaged"):
             assert reknit.load(folder)["reknit"]["step"] == 1
+
+
+def test_a_folder_that_was_renamed_says_what_it_holds(tmp_path: Path) -> None:
+    net, optimizer = trained()
+    path = save(tmp_path, 1, tracked=Tracked(model=net, optimizer=optimizer))
+    backup = path.parent.rename(tmp_path / "backup")
+    with pytest.raises(UsageError, match="of a job with another name"):
+        reknit.load(backup)
+    assert reknit.load(backup / path.name)["reknit"]["step"] == 1

@@ -193,6 +193,10 @@ def run(script: str, *, module: bool = False, prepare: Callable[[Processes], Non
     processes = Processes(context)
     if context is not None and context.endpoint.key:
         object_bytes.forbid_pickle()
+    if context is not None and context.keep_best:
+        script_misuse.tell(
+            "keep_best", "--keep-best goes by ring.evaluate and does nothing here: let the script save its best"
+        )
     _environment(processes)
     _arguments(processes)
     with torch_patches.also_where_taken():

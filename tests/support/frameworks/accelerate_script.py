@@ -139,10 +139,10 @@ class Noisy(Pictures):
 class Collecting(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.seen = []
+        self.seen = {"sizes": []}
 
     def forward(self, images):
-        self.seen.append(len(images))
+        self.seen["sizes"].append(len(images))
         return images.flatten(1)[:, :4]
 
 
@@ -162,7 +162,7 @@ def shared():
             optimizer.zero_grad()
         optimizer.param_groups[0]["lr"] = evaluate(accelerator, model, tests) / 20
     evaluate(accelerator, collecting, others)
-    assert collecting.seen == [2] * 11
+    assert collecting.seen["sizes"] == [2] * 11
     save(accelerator, model)
 
 

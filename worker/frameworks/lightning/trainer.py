@@ -12,6 +12,7 @@ import lightning
 
 from reknit.core.errors import UsageError
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
+from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import join
 
 from . import unsupported_options
@@ -44,6 +45,10 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
         if context is not None:
             self._take_slots(context.slots)
             strategy.be_lead(lead=False)  # nobody is before the first step
+        if context is not None and context.keep_best:
+            script_misuse.tell(
+                "keep_best", "--keep-best goes by ring.evaluate and does nothing here: use ModelCheckpoint(monitor=…)"
+            )
         with join() as ring:
             loop.ring = ring
             for logger in self.loggers if context is not None else ():

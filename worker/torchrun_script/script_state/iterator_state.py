@@ -89,7 +89,7 @@ def begin_step(at: Around, around: list[Around]) -> None:
 
 def check_repeatable(loop: Loop) -> None:
     """The loop will draw several items for one round. Raises UsageError: they would be counted."""
-    todo = [loop.iterable]
+    todo: list[Any] = [loop.iterable]
     while todo:
         one = todo.pop()
         if isinstance(one, _COUNTS):

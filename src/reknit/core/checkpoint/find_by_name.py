@@ -111,8 +111,22 @@ def _job_in(folder: Path) -> Place:
     """The job whose folder this is: in the home, or that of its checkpoints, or what was given as --checkpoint-dir."""
     known = JobFolder(folder)
     if known.run_file.is_file():
+        inside = folder / "checkpoints"
+        copied = (
+            Path(known.checkpoint_dir()) != inside
+            and inside.is_dir()
+            and any(map(_holds_checkpoints, inside.iterdir()))
+        )
+        if copied and not list_checkpoints(known.checkpoint_dir(), known.name):
+            return _job_in(inside)
         return known.checkpoint_dir(), known.name
     if _holds_checkpoints(folder):
+        listed = list_checkpoints(str(folder.parent), folder.name)
+        if listed and all(item.foreign for item in listed):
+            raise UsageError(
+                f"{folder} holds checkpoints of a job with another name than the folder's",
+                hint=f"give it that job's name, or name one of them: {max(str(item.path) for item in listed)}",
+            )
         return str(folder.parent), folder.name
     jobs = [path.name for path in folder.iterdir() if _holds_checkpoints(path)]
     if len(jobs) == 1:

@@ -39,6 +39,7 @@ from .committed_steps import Line, Span
 from .permutation import permute
 from .report import EpochProof, Proof
 from .sample_order import Course, course_of
+from .unknown_number_of_epochs import is_open
 
 MOST_PROBLEMS = 20  # A broken ledger is broken after twenty reasons; the rest is counted
 MOST_COUNTED = 1 << 25
@@ -208,7 +209,7 @@ def prove(line: Line | None, most_counted: int = MOST_COUNTED) -> Proof:
         outcome=line.finished.outcome if line.finished else "",
         epochs=epochs,
         steps=sum(span.end - span.first for span in line.spans),
-        steps_in_all=course.steps if course and not course.endless else 0,
+        steps_in_all=course.steps if course and not (course.endless or is_open(course.epochs)) else 0,
         samples=sum(e.samples for e in epochs),
         rollbacks=line.rollbacks,
         lost_steps=line.lost_steps,
@@ -316,7 +317,7 @@ def _ended(line: Line, course: Course) -> tuple[list[str], str]:
     if count >= course.steps:
         return [], ""
     finished = line.finished
-    if course.endless:  # it ends where its data do
+    if course.endless or is_open(course.epochs):  # it ends where its data do, or its script
         lost = finished is not None and finished.outcome == "completed" and count < finished.step
         return ["the run completed, but there is no record of its last steps"] if lost else [], ""
     rest = f"steps {count}..{course.steps - 1}"
