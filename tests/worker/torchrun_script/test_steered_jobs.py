@@ -39,7 +39,7 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
     calm = steered_jobs.alone(place, kind, epochs=8)
     run = steered_jobs.start(place, kind, epochs=8, workers=3, pause=2.0)
     killed = steered_jobs.kill_some(place, f"{kind}3", run, kills=3, workers=3, chance=random.Random(kind))
-    assert run.wait() == 0, run.shown
+    assert run.wait(240) == 0, run.shown  # a newcomer makes the script's own batches from their beginning
     assert killed
     steered_jobs.assert_same(calm, steered_jobs.weights(place, kind, 3))
     assert place.json("ledger", "verify", "--job", f"{kind}3")["ok"]
