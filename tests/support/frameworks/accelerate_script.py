@@ -203,9 +203,10 @@ def refused_gather():
         optimizer.step()
 
 
-def refused_leftover():
+def leftover():
     """The optimizer steps after the first batch, the third, the fifth."""
     accelerator = Accelerator(cpu=True)
+    set_seed(5)
     model, loader = network(), DataLoader(Pictures(96, 1), batch_size=4)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
     for step, batch in enumerate(loader):
@@ -213,6 +214,7 @@ def refused_leftover():
         if step % 2 == 0:
             optimizer.step()
             optimizer.zero_grad()
+    save(accelerator, model)
 
 
 def snapshot():

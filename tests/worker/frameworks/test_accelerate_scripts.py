@@ -89,7 +89,7 @@ def _calm_and_killed(place: Place, kind: str, *, epochs: int, workers: int, kill
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["cv", "accumulate"])
+@pytest.mark.parametrize("kind", ["cv", "accumulate", "leftover"])
 def test_the_weights_are_those_of_accelerates_own_processes(place: Place, kind: str) -> None:
     run = steered_jobs.start(place, kind, epochs=3, workers=1, script=SCRIPT)
     assert run.wait() == 0, run.shown
@@ -110,7 +110,6 @@ def test_without_a_seed_all_workers_have_one_order(place: Place) -> None:
     [
         ("refused_split", "split_batches=True can't be served"),
         ("refused_plugin", "FSDP can't be served"),
-        ("refused_leftover", "no optimizer has used the gradient of step"),
         ("refused_gather", "accelerator.gather or reduce in a training step"),
     ],
 )
