@@ -35,7 +35,7 @@ import threading, time
 from reknit.worker.session import current_session
 asked = threading.Event()
 class Current:
-    step, slot, samples = 1, -1, ()
+    step, slot, samples, bus = 1, -1, (), None
     def drain(self, reason):
         print("drain", reason, flush=True)
         asked.set()
