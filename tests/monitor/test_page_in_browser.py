@@ -38,23 +38,34 @@ with reknit.join() as ring:
         if ring.lead and step.ends_epoch:
             print(f"epoch {step.epoch}: loss {step.loss:.5f}", flush=True)
 """
+BUTTON_STAYS = """
+import(new URL("elements.js", document.querySelector("script[type=module]").src)).then(({ make, table }) => {
+  const element = make("table");
+  const button = figure => {
+    table(element, [["figure", () => figure], ["", () => make("button")]], ["row"], name => name);
+    return element.querySelector("button");
+  };
+  arguments[0](button("1") === button("2") && element.tBodies[0].textContent === "2");
+});
+"""
 
 
 class Page:
-    """What a person sees and does."""
+    """What a person sees and does. An element is found and used in one script: between two the page may replace it."""
 
     def __init__(self, driver: webdriver.Chrome) -> None:
         self.driver = driver
 
     def text(self, selector: str) -> str:
-        found = self.driver.find_elements(By.CSS_SELECTOR, selector)
-        return " ".join(element.text for element in found)
+        seen = "[...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility())"
+        return self.driver.execute_script(f"return {seen}.map(e => e.innerText).join(' ')", selector)
 
     def shows(self, selector: str, text: str, within: float = 60.0) -> None:
         until(lambda: text in self.text(selector), f"{text!r} in {selector}: {self.text(selector)!r}", within)
 
     def click(self, selector: str) -> None:
-        self.driver.execute_script("arguments[0].click()", self.driver.find_element(By.CSS_SELECTOR, selector))
+        script = "const e = document.querySelector(arguments[0]); e?.click(); return !!e"
+        until(lambda: self.driver.execute_script(script, selector), selector)
 
 
 @needs_chromium
@@ -77,18 +88,19 @@ def test_a_run_is_seen_steered_and_shown_again_when_it_is_over(place: Place) -> 
             lambda: driver.execute_script("return performance.getEntriesByName('reknit update').length") > 20, "updates"
         )
 
+        assert driver.execute_async_script(BUTTON_STAYS), "a click on it would be lost"
+
         # a death: on the page, with its story
         victim = next(w for w in place.json("status", "--job", "seen")["workers"] if w["state"] == "active")
         os.kill(victim["pid"], signal.SIGKILL)
-        until(lambda: driver.find_elements(By.CSS_SELECTOR, "#marks [data-kind=lost]"), "the death is marked")
         page.click("#marks [data-kind=lost]")
         page.shows("#change", "first commit")
         for word in (victim["worker"], "decided", "planned", "linked", "roll call"):
-            assert word in page.text("#change")
+            page.shows("#change", word)
         keep(driver, "page")
         driver.find_element(By.TAG_NAME, "body").send_keys(Keys.ESCAPE)
         until(lambda: not driver.find_element(By.ID, "change").is_displayed(), "the story is closed")
-        assert driver.switch_to.active_element.get_attribute("data-act") == "change", "the keyboard is where it was"
+        assert driver.execute_script("return document.activeElement.dataset.act") == "change", "the focus is back"
 
         # what needs the token: output, a checkpoint, an end
         page.click("#workers button[data-act=output]")

@@ -64,12 +64,15 @@ export function table(element, columns, things, key) {
     element.append(make("thead", {}, make("tr", {}, ...columns.map(([head, , kind]) => make(head ? "th" : "td", { scope: head ? "col" : null, class: kind }, head)))),
       make("tbody"));
   }
-  const cells = thing => columns.map(([, cell]) => cell(thing));
-  keep(element.tBodies[0], things, key, thing => JSON.stringify(cells(thing), (_, v) => v instanceof Element ? v.outerHTML : v),
-    thing => make("tr", {}, ...cells(thing).map((cell, i) => {
+  keep(element.tBodies[0], things, key, () => "", () => make("tr"));
+  // cell by cell: a button that is made anew with its row's figures loses the click that has begun on it
+  for (const thing of things) keep(element.tBodies[0].kept.get(key(thing)).element,
+    columns.map(([, cell, kind], i) => [i, cell(thing), kind]), ([i]) => i,
+    ([, cell]) => JSON.stringify(cell, (_, v) => v instanceof Element ? v.outerHTML : v),
+    ([, cell, kind]) => {
       const [content, look] = Array.isArray(cell) ? cell : [cell];
-      return make("td", { class: [columns[i][2], look].filter(Boolean).join(" ") || null }, content ?? "");
-    })));
+      return make("td", { class: [kind, look].filter(Boolean).join(" ") || null }, content ?? "");
+    });
 }
 
 const known = value => value !== null && value !== undefined && Number.isFinite(value);
