@@ -165,7 +165,10 @@ class MemorySnapshots:
             snapshot = copying.result()
             if why := wrong_with(snapshot):
                 _log.debug("a copy in the node's memory is left out", step=snapshot.step, reason=why)
-            rest = msgpack_codec.pack([snapshot.layout.encode(), script, self._ledger()])
+            used = time.thread_time()
+            ledger = self._ledger()  # of fast steps there are hundreds, and the script waits for the GIL meanwhile
+            self._stall += time.thread_time() - used
+            rest = msgpack_codec.pack([snapshot.layout.encode(), script, ledger])
             with self._lock:
                 if self._copy is not None and self._copy[1] is copying and self._into is not None:
                     if not why:

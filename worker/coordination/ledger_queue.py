@@ -6,10 +6,11 @@ appear twice in the log, never not at all.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import threading
 import time
+
+import msgspec
 
 from reknit.core import msgpack_codec
 from reknit.core.events import StepsCommitted
@@ -22,8 +23,7 @@ _AT_MOST = 500
 _METRICS = 32  # names of a step that go to the log, for the monitor's curves; it keeps them for the whole run
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Record:
+class Record(msgspec.Struct, frozen=True):
     """One committed step and its global mean loss."""
 
     of: Committed
@@ -49,7 +49,7 @@ class Pending:
         now, of = time.monotonic(), record.of
         before, self._before = self._before, (of.step, of.generation, now)
         if before is not None and before[:2] == (of.step - 1, of.generation):
-            record = dataclasses.replace(record, seconds=now - before[2])
+            record = Record(of, record.loss, now - before[2])
         with self._lock:
             self._records.append(record)
         if publish and (now - self._last >= _EVERY or len(self._records) >= _AT_MOST):

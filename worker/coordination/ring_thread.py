@@ -6,6 +6,7 @@ torch: a slot is a flat byte buffer, and the main thread computes and applies th
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -42,6 +43,8 @@ from .ledger_queue import Pending, Record
 from .own_membership import Standing
 from .recovery_protocol import Caller
 from .recovery_report import RecoveryReport
+
+_route = functools.lru_cache(maxsize=16)(route)
 
 
 class Engine:
@@ -237,7 +240,7 @@ class Engine:
         shared = self.shared
         owners = shared.owners
         step = shared.step
-        where = route(ring, owners, shared.worker)
+        where = _route(tuple(ring), owners, shared.worker)
         following = self.neighbours.following
         began = time.monotonic()
         shared.early.anew(world.generation)

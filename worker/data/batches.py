@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 from torch.utils.data import default_collate
@@ -42,16 +42,18 @@ def seed_all(seed: int) -> None:
     """Seed torch, numpy's global generator and `random`, so that no random number depends on who computes the slot."""
     # `torch.manual_seed` formats the call stack for each kind of device that is not in use: milliseconds, in each step
     torch.default_generator.manual_seed(seed)
-    accelerator = torch.accelerator.current_accelerator()
-    if accelerator is not None and accelerator.type != "cuda":
-        torch.manual_seed(seed)
-    elif torch.cuda.is_initialized() or _gpus():
-        torch.cuda.manual_seed_all(seed)
+    if (seed_devices := _seeds_devices()) is not None:
+        seed_devices(seed)
     np.random.seed(seed & 0xFFFFFFFF)
     random.seed(seed)
 
 
-_gpus = functools.cache(torch.cuda.device_count)
+@functools.cache
+def _seeds_devices() -> Callable[[int], object] | None:
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is not None and accelerator.type != "cuda":
+        return torch.manual_seed
+    return torch.cuda.manual_seed_all if torch.cuda.is_initialized() or torch.cuda.device_count() else None
 
 
 @contextmanager
@@ -66,8 +68,7 @@ def random_numbers_kept() -> Iterator[None]:
         random.setstate(states[2])
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Fetched:
+class Fetched(msgspec.Struct, frozen=True):
     """A batch."""
 
     batch: Any
@@ -236,4 +237,5 @@ class Batches:
         """As `seed`, and those that the script keeps in its variables."""
         self.seeded = seed
         self.seed(seed)
-        script_random_generators.seed_each(self.scripts, seed)
+        if self.scripts:
+            script_random_generators.seed_each(self.scripts, seed)

@@ -156,7 +156,8 @@ class Arrivals:
     def completed(self, step: int, generation: int) -> None:
         """A step is complete, in the world of this number."""
         now = time.monotonic()
-        if self._possible and self._handed_in > self._completed > 0:
+        # gradients that fill no piece cannot leave early: a trial would only measure noise
+        if self._possible and self._ends[-1] and self._handed_in > self._completed > 0:
             self._overlap.completed(step, now - self._completed, now - self._handed_in, generation)
             if self._overlap.said != self._said:
                 self._said = self._overlap.said

@@ -14,6 +14,7 @@ import itertools
 from collections import OrderedDict
 from collections.abc import Sequence
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -50,8 +51,7 @@ class _Views:
     means: Sequence[torch.Tensor] = ()  # see `Flat._means`; made when it first holds a result
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Summary:
+class Summary(msgspec.Struct, frozen=True):
     """What a reduced step says besides its gradient."""
 
     loss: float | None  # global mean loss, None if the script gave none
@@ -228,7 +228,7 @@ class Flat:
         """Write what a slot has produced; `copied`: for each gradient whether it is there already (empty: none)."""
         views = self._views(out)
         targets, sources, empty = [], [], []
-        present = np.zeros(self._numbers, dtype=np.float32)
+        present = [0.0] * self._numbers
         for number, (parameter, view) in enumerate(zip(self._parameters, views.parameters, strict=True)):
             grad = parameter.grad
             there = bool(copied) and copied[number]
@@ -240,7 +240,8 @@ class Flat:
             parameter.grad = None
             if not there:
                 targets.append(view)
-                sources.append(real(grad.detach().to_dense() if grad.layout is not torch.strided else grad.detach()))
+                grad = grad.detach() if grad.requires_grad else grad
+                sources.append(real(grad.to_dense() if grad.layout is not torch.strided else grad))
         if empty:
             torch._foreach_zero_(empty)
         if targets:
@@ -252,7 +253,7 @@ class Flat:
                 values.mul_(factor)
         self.buffers.write_merged(views.buffers, slot)
         views.counts[:] = present
-        takes_part = loss is not None or present[: len(self._parameters)].any()
+        takes_part = loss is not None or any(present[: len(self._parameters)])
         views.said[:] = (counts if takes_part else 0.0, *((0.0, 0.0) if loss is None else (loss * counts, counts)))
 
     # -------------------------------------------------------------------------------------------- a result

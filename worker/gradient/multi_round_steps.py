@@ -13,6 +13,7 @@ import types
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, TypeAlias
 
+import msgspec
 import torch
 
 from reknit.core.errors import UsageError
@@ -28,8 +29,7 @@ LrRule: TypeAlias = Literal["linear", "sqrt"]
 _RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Whole:
+class Whole(msgspec.Struct, frozen=True):
     """What the rounds of a step have come to besides their gradient."""
 
     rounds: int
@@ -84,6 +84,8 @@ class Accumulation:
 
     def goes_on(self, step: int) -> bool:
         """True if the optimizer's step takes another round after `step` of the ring, the one that is computed."""
+        if not self.terms:
+            return False
         rounds = self.noise.rounds if self._noise else rounds_per_step.rounds_at(self.terms, step - self.done)
         return self.done + 1 < rounds
 
@@ -95,7 +97,8 @@ class Accumulation:
                 self.metrics[name] = (before * known + mean * weight) / (known + weight), known + weight
             else:  # the bits of a single round's mean stay what they are
                 self.metrics[name] = (before, known) if known else (mean, weight)
-        self.nonfinite += tuple((slot + self.done * self._slots, ids) for slot, ids in settled.nonfinite)
+        if settled.nonfinite:
+            self.nonfinite += tuple((slot + self.done * self._slots, ids) for slot, ids in settled.nonfinite)
         self.samples += samples
         self.done += 1
 

@@ -49,6 +49,9 @@ class Kind(enum.IntEnum):
     """The sender has finished the run and knows that everybody has the last result."""
 
 
+_KINDS = {kind.value: kind for kind in Kind}
+
+
 class Header(msgspec.Struct, frozen=True):
     """Decoded frame header."""
 
@@ -95,10 +98,9 @@ def unpack(data: bytes | bytearray | memoryview) -> Header:
         raise WireError(f"ring frame with magic {bytes(magic)!r}, expected {MAGIC!r}")
     if of_header != check(memoryview(data)[: -_CHECK.size]):
         raise WireError("the header of a ring frame was damaged on its way")
-    try:
-        known = Kind(kind)
-    except ValueError:
-        raise WireError(f"ring frame of unknown kind {kind}") from None
+    known = _KINDS.get(kind)
+    if known is None:
+        raise WireError(f"ring frame of unknown kind {kind}")
     if length > MAX_PAYLOAD:
         raise WireError(f"ring frame of {length} bytes, more than {MAX_PAYLOAD}")
     return Header(known, generation, step, piece, coverage, length, bool(lane), of_payload)

@@ -6,6 +6,7 @@ ours, and a worker that was asked to leave would not; so `keep` looks before eac
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import os
 import signal
 from collections.abc import Callable
@@ -30,10 +31,10 @@ def take(leave: Callable[[], None]) -> None:
 def keep() -> None:
     """See that SIGTERM still reaches us; does nothing where there is no launcher, or off the main thread."""
     global _scripts  # noqa: PLW0603 - as above
-    if _leave is None:
+    if _leave is None or _signal.getsignal(signal.SIGTERM) is _handle:  # the public one raises and catches an error
         return
     now = signal.getsignal(signal.SIGTERM)
-    if now is _handle or now is None:  # None: set by native code, which could not be called
+    if now is None:  # set by native code, which could not be called
         return
     with suppress(ValueError):
         signal.signal(signal.SIGTERM, _handle)

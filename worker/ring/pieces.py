@@ -11,6 +11,7 @@ import math
 from collections.abc import Sequence
 from typing import Literal
 
+import msgspec
 import numpy as np
 
 from reknit.core import msgpack_codec
@@ -23,8 +24,7 @@ HUGE = 1 << 22
 """Bytes from which a buffer lies in huge pages: touching 100 MB for the first time takes 20 ms then, else 220 ms."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Section:
+class Section(msgspec.Struct, frozen=True):
     """Bytes `[start, end)` of the flat buffer, summed as `f4` or `f8`, or `raw`: slot 0's bytes, not summed."""
 
     dtype: Literal["f4", "f8", "raw"]

@@ -9,6 +9,7 @@ import psutil
 
 ROOT = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
+_NO_LIMIT = 1 << 62  # version 1 has a number for it
 
 
 def free_memory(root: Path = ROOT, own: Path = OWN) -> int:
@@ -21,6 +22,8 @@ def _left_in_groups(root: Path, own: Path) -> Iterator[int]:
     for folder, limit, used, files in _groups(root, own):
         try:
             most = int((folder / limit).read_text())
+            if most >= _NO_LIMIT:
+                continue
             lines = (folder / "memory.stat").read_text().splitlines()
             cached = next((int(line.split()[1]) for line in lines if line.startswith(f"{files} ")), 0)
             yield max(0, most - int((folder / used).read_text()) + cached)

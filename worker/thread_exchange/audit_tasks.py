@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 from collections.abc import Callable, Iterable
 
+from reknit.core.events import Range
 from reknit.worker.ring import redundant_computation
 from reknit.worker.ring.redundant_computation import Try
 from reknit.worker.ring.resend_result import Committed
@@ -43,6 +44,7 @@ class Auditing:
         self._order_agreed: object = None
         self._shared = shared
         self._had: dict[str, int] = {}  # who has slots -> since which step
+        self._owners: tuple[Range, ...] = ()  # that this was made of
         self._step = -1
         self._tries: list[Try] = []
 
@@ -92,12 +94,13 @@ class Auditing:
 
         Who has slots now and had none before is looked at more often; all who have slots see the same.
         """
-        now = frozenset(r.worker for r in of.owners if r.end > r.first)
-        if now - self._had.keys():
-            self.began = of.step
-        if {r.worker for r in of.settled.owners} - now:
-            self.began = of.step + 1
-        self._had = {worker: self._had.get(worker, of.step) for worker in now}
+        if not self._owners == of.owners == of.settled.owners:
+            now = frozenset(r.worker for r in of.owners if r.end > r.first)
+            if now - self._had.keys():
+                self.began = of.step
+            if {r.worker for r in of.settled.owners} - now:
+                self.began = of.step + 1
+            self._had, self._owners = {worker: self._had.get(worker, of.step) for worker in now}, of.owners
         if of.settled.audit.checked:
             self.compared = of.step
             self.new = self.new and not (self._step == of.step and self._tries)

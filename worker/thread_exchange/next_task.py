@@ -124,5 +124,7 @@ def _in_step(shared: Exchange) -> Work | None:
 def _free_slot(shared: Exchange) -> int | None:
     if shared.step >= shared.total:
         return None
-    free = (s for s in shared.own_slots() if s not in shared.computed and s not in shared.computing)
-    return next(free, None)
+    for slot in shared.own_slots():
+        if slot not in shared.computed and slot not in shared.computing:
+            return slot
+    return None

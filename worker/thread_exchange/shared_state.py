@@ -44,6 +44,7 @@ class SharedState:
         self.listed = False  # a world had this incarnation in it, whether it was served or not
         self.step = 0  # step the engine reduces next; `step - 1` is the last result held
         self.owners: tuple[Range, ...] = ()  # owners of `step`
+        self._own: tuple[int, tuple[Range, ...], list[int]] = -1, (), []
         self.main_step: int | None = None  # step the main thread is at, None before it has the state
         self.computed: dict[int, Buffer] = {}  # slots of `step` that are computed here
         self.learning = self.closed = False
@@ -100,7 +101,12 @@ class SharedState:
 
     def own_slots(self) -> list[int]:
         """This worker's slots of `step` that hold samples, in order."""
-        return self.slots_of(self.step)
+        step, owners, slots = self._own  # asked for ten times a step
+        if step != self.step or owners is not self.owners:
+            with self.cv:
+                slots = self.slots_of(self.step)
+                self._own = self.step, self.owners, slots
+        return slots
 
     def slots_of(self, step: int) -> list[int]:
         """The slots that it has in a step if the owners stay as they are (any thread)."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+import msgspec
+
 from reknit.worker.links.link import Link
 from reknit.worker.ring.pieces import Shape
 from reknit.worker.ring.resend_result import Committed
@@ -12,8 +14,7 @@ from reknit.worker.state.large_buffers import Buffer
 from .copy_requests import StateCopy
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Compute:
+class Compute(msgspec.Struct, frozen=True):
     """Work: compute this slot; `orphan`: another worker had it and died."""
 
     step: int
@@ -21,77 +22,66 @@ class Compute:
     orphan: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Apply:
+class Apply(msgspec.Struct, frozen=True):
     """Work: the step's result is complete; apply it."""
 
     step: int
     result: Result
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Begin:
+class Begin(msgspec.Struct, frozen=True):
     """Work: this worker has the state; its next step is `step`."""
 
     step: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Load:
+class Load(msgspec.Struct, frozen=True):
     """Work: put this state, received from a peer, into the tracked objects."""
 
     state: StateCopy
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Restore:
+class Restore(msgspec.Struct, frozen=True):
     """Work: nobody has the run's state; restore the newest checkpoint, or declare the fresh state to be the run's."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Copy:
+class Copy(msgspec.Struct, frozen=True):
     """Work: a learner waits for a copy of the state as it is at the beginning of `step`."""
 
     step: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Rehearse:
+class Rehearse(msgspec.Struct, frozen=True):
     """Work: compute this slot of a step whose result is here, to see if it comes to the same bits."""
 
     step: int
     slot: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Audit:
+class Audit(msgspec.Struct, frozen=True):
     """Work: compute this slot of the step in flight, to be compared with what another worker gets."""
 
     step: int
     slot: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Verify:
+class Verify(msgspec.Struct, frozen=True):
     """Work: take a digest of the weights that `step` is computed with, as they are now."""
 
     step: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Leave:
+class Leave(msgspec.Struct, frozen=True):
     """Work: this worker is out of the world for good (drained, or the run was stopped)."""
 
     reason: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ComeBack:
+class ComeBack(msgspec.Struct, frozen=True):
     """Work: a world was made without this worker; it may ask to be taken in again."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Done:
+class Done(msgspec.Struct, frozen=True):
     """Work: none is left; everybody has the last result."""
 
 

@@ -11,10 +11,9 @@ Only the script's main thread is steered, and nothing that reknit itself calls o
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
@@ -39,6 +38,18 @@ from .script_state.state_objects import Made
 from .steering import Steering
 
 Backward = Callable[..., None]
+
+
+class _Ours:
+    """What is called of torch in here is not the script's."""
+
+    inside = False
+
+    def __enter__(self) -> None:
+        self.inside = True
+
+    def __exit__(self, *_: object) -> None:
+        self.inside = False
 
 
 class Driver:
@@ -68,7 +79,7 @@ class Driver:
         self._backward = backward
         self._said = said
         self._thread = threading.get_ident()
-        self._inside = self._draws = False
+        self._ours, self._draws = _Ours(), False
         self._sources = Sources()
         self._places: dict[str, DrawPlace] = {}
 
@@ -123,7 +134,7 @@ class Driver:
     @property
     def steers(self) -> bool:
         """What is called of torch now is called by the script, in its main thread and among its processes."""
-        return self._run is not None and not self._inside and threading.get_ident() == self._thread
+        return self._run is not None and not self._ours.inside and threading.get_ident() == self._thread
 
     def zero_makes(self, *names: str) -> Callable[[Callable[[], None]], None]:
         """The script has come to what process 0 makes, and is not that one: a decorator for what would make it."""
@@ -133,15 +144,6 @@ class Driver:
                 self._ranks.objects.append(RankZeroObject(make, names))
 
         return note
-
-    @contextlib.contextmanager
-    def _ours(self) -> Iterator[None]:
-        """What is called of torch in here is not the script's."""
-        self._inside = True
-        try:
-            yield
-        finally:
-            self._inside = False
 
     def _begins(self, loop: str, frame: FrameType) -> None:
         if self.steering is not None:
@@ -168,7 +170,7 @@ class Driver:
             return feed.plain()
         self.loops.check()
         around = self.loops.around(sys._getframe(2))  # noqa: SLF001 - whoever has called `next`
-        with self._ours():
+        with self._ours:
             return (self.steering or self._learning).pull(feed, around)
 
     def source(self, make: Callable[[], Any]) -> Any:
@@ -214,7 +216,7 @@ class Driver:
 
     def _pull(self, here: DrawPlace, around: list[Around]) -> Round:
         self.loops.check()
-        with self._ours():
+        with self._ours:
             found: Round = (self.steering or self._learning).pull(here, around)
         if found.seed is not None:
             here.show()
@@ -237,7 +239,7 @@ class Driver:
         self.loops.check()
         self.scope.trains()
         frame = sys._getframe(2)  # noqa: SLF001 - the script's
-        with self._ours():
+        with self._ours:
             if self.steering is not None:
                 self.steering.backward(loss, frame, options)
             else:
@@ -278,7 +280,7 @@ class Driver:
         if not self.steers:
             return
         self.loops.check()
-        with self._ours():
+        with self._ours:
             if self.steering is not None:
                 self.steering.steps.uses_gradient()
             elif self._learning.trained:

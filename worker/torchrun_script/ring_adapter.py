@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
@@ -14,6 +15,11 @@ from reknit.worker.training_loop.step_api import Step
 from .batches.iterations_per_step import cut
 from .batches.script_loader_adapter import SamplerEpoch, Slot, of_steps
 from .script_state.script_place import Travelling
+
+
+@functools.lru_cache(maxsize=1)
+def _first_of_a_node(members: tuple[str, ...]) -> str:
+    return min((one for one in members if one.endswith("-0")), default="")
 
 
 class RingRun:
@@ -84,7 +90,7 @@ class RingRun:
 
     def zero(self) -> str:
         """Id of the worker that is rank 0 now; empty before the first step."""
-        return next((one for one in sorted(self.session.members) if one.endswith("-0")), self.session.lead)
+        return _first_of_a_node(self.session.members) or self.session.lead
 
     def end(self, error: BaseException | None) -> None:
         """The script has ended its part in the run."""

@@ -34,6 +34,9 @@ def put_in_place(driver: Driver) -> None:
     _models()
     _loaders(driver)
     _gradients(driver)
+    for name in ("cuda", "xpu", "mtia"):
+        if hasattr(getattr(torch, name, None), "manual_seed_all"):
+            _seeds(driver, getattr(torch, name))
 
 
 @contextlib.contextmanager
@@ -136,6 +139,22 @@ def _gradients(driver: Driver) -> None:
         return scaled
 
     torch.amp.GradScaler.scale = noted  # type: ignore[method-assign]
+
+
+def _seeds(driver: Driver, devices: Any) -> None:
+    """Seed no devices of which there are none when the training has begun.
+
+    `torch.manual_seed` formats the call stack for each kind that is not in use. Some datasets call it for each sample,
+    and here that stack is twice as deep as under torchrun.
+    """
+    plain, count = devices.manual_seed_all, functools.cache(devices.device_count)
+
+    @functools.wraps(plain)
+    def seed_all(seed: int) -> None:
+        if driver.steering is None or count():
+            plain(seed)
+
+    devices.manual_seed_all = seed_all
 
 
 def _first(holder: Any, name: str, call: Callable[[], None]) -> None:

@@ -6,10 +6,10 @@ word of the script these are the samples in the micro-batch.
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from typing import Any
 
+import msgspec
 import torch
 
 from reknit.core.errors import UsageError
@@ -20,8 +20,7 @@ _SUM = 2
 """`_saved_reduction` of a loss with reduction="sum"."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Said:
+class Said(msgspec.Struct, frozen=True):
     """What a micro-batch has come to."""
 
     loss: float | None  # mean over the things that it counts for; None if the script did not say

@@ -130,8 +130,10 @@ class Slots:
         metrics = {**said.metrics, **self._measured(buffer, said)} if self._accumulation.measures else said.metrics
         ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
         goes_on = not ends and self._accumulation.goes_on(number)
-        note = SlotNote(slot, metrics, bad, proof, self._batches.note(number, slot), said.attached, goes_on)
-        self._shared.put(number, slot, buffer, note if note != SlotNote(slot) else None, wake=buffer.nbytes > _LARGE)
+        says = metrics, bad, proof, self._batches.note(number, slot), said.attached, goes_on
+        self._shared.put(
+            number, slot, buffer, SlotNote(slot, *says) if any(says) else None, wake=buffer.nbytes > _LARGE
+        )
         self._arrivals.handed_in()
         self.slot, self.samples = -1, ()
         return digest

@@ -74,7 +74,7 @@ class LoaderBatches(Batches):
             return ()
         batch = drawn.batches[first + slot]
         with suppress(TypeError):
-            return tuple(map(int, map(operator.index, batch)))
+            return tuple(map(operator.index, batch))
         begin = sum(map(len, drawn.batches[: first + slot]))
         return tuple(range(begin, begin + len(batch)))
 

@@ -7,7 +7,6 @@ belong to its slot, so it does not matter in which process, nor whether it was f
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import os
 import signal
@@ -15,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 import torch
 from torch._utils import ExceptionWrapper
 from torch.utils.data import DataLoader, Dataset, get_worker_info
@@ -34,8 +34,7 @@ Key = tuple[int, int, int]
 _NOTHING = (-1, -1, -1)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Wanted:
+class Wanted(msgspec.Struct, frozen=True):
     """A micro-batch to be fetched."""
 
     key: Key

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -88,7 +88,8 @@ class SamplerOrder:
         known = self._epochs.get(epoch)
         if known is not None:
             return known
-        with random_numbers_kept():
+        # torch's own has a generator for itself
+        with nullcontext() if type(self._sampler) is DistributedSampler and self._size else random_numbers_kept():
             batches = self._stretch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
@@ -213,6 +214,8 @@ def _known(batches: list[Batch]) -> Drawn:
 
 def _copy(sampler: Any) -> Any:
     """One that can be gone through without a trace in the script's own; they share the dataset."""
+    if type(sampler) is DistributedSampler:  # numbers, and the dataset
+        return copy.copy(sampler)
     memo: dict[int, Any] = {}
     todo, looked = [sampler], 0
     while todo and looked < 16:  # samplers hold samplers, and each may hold a dataset

@@ -6,6 +6,7 @@ import dataclasses
 from functools import partial
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 import xxhash
@@ -71,7 +72,7 @@ class StreamReader:
             items = tree_map(_own, items)  # the script may change them, and they may be wanted once more
         if self._whole:
             return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
-        return dataclasses.replace(self._collated.collated(items), about=about)
+        return msgspec.structs.replace(self._collated.collated(items), about=about)
 
     def _items(self, place: Place) -> tuple[list[Any], tuple[int, int, LaneNote | None]]:
         cut, into, slot = self._cut, place.into, place.slot

@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any, NoReturn
 
+import msgspec
+
 from reknit.core.errors import UsageError
 
 from .rewrite_source import LoopPlace
@@ -168,8 +170,7 @@ class Loop:
         )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Around:
+class Around(msgspec.Struct, frozen=True):
     """A loop that stands around a call.
 
     Attributes:

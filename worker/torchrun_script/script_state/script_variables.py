@@ -16,14 +16,14 @@ from __future__ import annotations
 import collections
 import contextlib
 import ctypes
-import dataclasses
 import functools
 import operator
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
+import msgspec
 import torch
 
 from reknit.worker.process import script_snapshot
@@ -46,25 +46,32 @@ _MISSING: Any = object()
 _Container = (list, dict, set, collections.deque)
 
 
-@dataclasses.dataclass(slots=True)
-class _Space:
+class _Names(msgspec.Struct):
+    """Names by the type of their values: as a rule the same in each step, and most need no second look."""
+
+    all: frozenset[str]
+    scalars: list[str]
+    small: list[str]  # tuples and tensors, which may be
+    holders: list[str]
+
+
+class _Space(msgspec.Struct):
     """Where names have values: a function that is being run, a module, an object of the script's."""
 
     path: str
     holder: Any  # frame, object, or a module's dict
     names: dict[str, Any]
+    by_type: _Names
 
 
-@dataclasses.dataclass(slots=True)
-class _Table:
+class _Table(msgspec.Struct):
     """A container of the script's."""
 
     path: str
     items: Any
 
 
-@dataclasses.dataclass(slots=True)
-class Kept:
+class Kept(msgspec.Struct):
     """What the script's variables held."""
 
     spaces: list[tuple[_Space, dict[str, Any], frozenset[str]]]  # with plain values and counters, and all names
@@ -77,16 +84,14 @@ def keep(frame: FrameType | None) -> Kept:
     kept = Kept([], [], [])
     for one in _walk(frame):
         if isinstance(one, _Space):
-            plain = {
-                name: value
-                for name, value in one.names.items()
-                if _SCALAR[type(value)]
-                or (isinstance(value, tuple) and _is_plain(value))
-                or (isinstance(value, torch.Tensor) and _is_small(value))
-            }
-            kept.spaces.append((one, plain, frozenset(one.names)))
-        elif isinstance(one, torch.Tensor):
-            kept.tensors.append((one, value_snapshot.version(one), one.detach().clone()))
+            names, by_type = one.names, one.by_type
+            plain = dict(zip(by_type.scalars, map(names.get, by_type.scalars), strict=True))
+            for name in by_type.small:
+                if _is_small(value) if isinstance(value := names.get(name), torch.Tensor) else _is_plain(value):
+                    plain[name] = value
+            kept.spaces.append((one, plain, by_type.all))
+        elif not isinstance(one, _Table):
+            kept.tensors.append((one, value_snapshot.version(one), one.clone()))
         elif len(one.items) <= _LONG:
             kept.containers.append((one.items, one.items.copy()))
         elif isinstance(one.items, list):
@@ -251,36 +256,52 @@ def _walk(
     for space in _functions_and_modules(frame):
         seen.add(id(space.names))
         yield space
-        todo += _inside(space.path, space.names.items(), 0)
+        todo += _inside(space, 0)
     while todo and len(seen) < _MOST:
         path, value, depth = todo.popleft()
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if isinstance(value, torch.Tensor) and _is_small(value):
-            yield value
-        elif isinstance(value, torch.nn.Module) and networks is not None:
+        if isinstance(value, torch.Tensor):
+            if _is_small(value):
+                yield value
+        elif networks is not None and isinstance(value, torch.nn.Module):
             networks.append((path, value))
         elif isinstance(value, torch.optim.Optimizer):
             yield from (_Table("", group) for group in value.param_groups)
-        found = _opened(path, value)
-        if found is None or (isinstance(found, _Space) and id(found.names) in seen):
-            continue
-        yield found
-        if isinstance(found, _Space):
+        if isinstance(value, _Container):
+            yield _Table(path, value)
+            if len(value) <= _SMALL and depth < _DEEPEST:
+                items = list(value.items() if isinstance(value, dict) else enumerate(value))
+                todo += [(f"{path}/{name}", one, depth + 1) for name, one in items if _may_hold(name, type(one))]
+        elif (found := _opened(path, value)) is not None and id(found.names) not in seen:
             seen.add(id(found.names))
-            todo += _inside(found.path, found.names.items(), depth + 1)
-        elif len(value) <= _SMALL:
-            todo += _inside(f"{path}/", value.items() if isinstance(value, dict) else enumerate(value), depth + 1)
+            yield found
+            todo += _inside(found, depth + 1)
 
 
-def _opened(path: str, value: Any) -> _Space | _Table | None:
+def _opened(path: str, value: Any) -> _Space | None:
     """What has variables of the script's in it."""
-    if isinstance(value, _Container):
-        return _Table(path, value)
     if isinstance(value, ModuleType) and _OWN_MODULE[value]:
-        return _Space(f"{value.__name__}:", vars(value), vars(value))
-    return _Space(f"{path}.", value, vars(value)) if _OBJECT[type(value)] and hasattr(value, "__dict__") else None
+        return _space(f"{value.__name__}:", vars(value), vars(value))
+    return _space(f"{path}.", value, vars(value)) if _OBJECT[type(value)] and hasattr(value, "__dict__") else None
+
+
+def _space(path: str, holder: Any, names: dict[str, Any]) -> _Space:
+    now = dict(names)  # other threads may make some
+    return _Space(path, holder, names, _by_type(tuple(now), tuple(map(type, now.values()))))
+
+
+@functools.lru_cache(maxsize=_MOST)
+def _by_type(names: tuple[str, ...], kinds: tuple[type, ...]) -> _Names:
+    both = list(zip(names, kinds, strict=True))
+    scalars = [name for name, kind in both if _SCALAR[kind]]
+    small = [name for name, kind in both if issubclass(kind, tuple | torch.Tensor)]
+    return _Names(frozenset(names), scalars, small, [name for name, kind in both if _may_hold(name, kind)])
+
+
+def _may_hold(name: Any, kind: type) -> bool:
+    return _OPENED[kind] and not str(name).startswith("__")
 
 
 def _functions_and_modules(frame: FrameType | None) -> Iterator[_Space]:
@@ -289,22 +310,18 @@ def _functions_and_modules(frame: FrameType | None) -> Iterator[_Space]:
         if OWN_FILE[frame.f_code.co_filename]:
             modules[id(frame.f_globals)] = frame.f_globals
             if frame.f_code.co_name != "<module>":
-                yield _Space(f"{frame.f_code.co_qualname}().", frame, frame.f_locals)
+                yield _space(f"{frame.f_code.co_qualname}().", frame, frame.f_locals)
         frame = frame.f_back
     for names in modules.values():
-        yield _Space(f"{names.get('__name__', '')}:", names, names)
+        yield _space(f"{names.get('__name__', '')}:", names, names)
 
 
-def _inside(path: str, items: Iterable[tuple[Any, Any]], depth: int) -> list[tuple[str, Any, int]]:
+def _inside(space: _Space, depth: int) -> list[tuple[str, Any, int]]:
     """What is no plain value itself, and may hold some."""
-    if depth > _DEEPEST:
-        return []
     return [
-        (f"{path}{name}", value, depth)
-        for name, value in list(items)
-        if _OPENED[type(value)]
-        and (type(value) is not ModuleType or _OWN_MODULE[value])
-        and not str(name).startswith("__")
+        (f"{space.path}{name}", value, depth)
+        for name in (space.by_type.holders if depth <= _DEEPEST else ())
+        if type(value := space.names.get(name)) is not ModuleType or _OWN_MODULE[value]
     ]
 
 
