@@ -1,8 +1,8 @@
 """Scripts that others have published for torchrun, as they are: `python bench/adopt.py --kills 10 --json`.
 
 Each is started by `reknit run` in place of `torchrun`, twice: once calm, and once with workers killed at drawn moments.
-Both must leave the same weights, bit for bit, and each sample must have been used once an epoch. Then torchrun itself
-runs it with as many processes, for its speed.
+Both must leave the same weights, bit for bit, and each sample must have been used once an epoch. torchrun itself
+runs it with as many processes, in turns with the calm run (in_turns.py), for its speed.
 
     changed_lines            lines changed in the script, those aside that ask for a GPU
     kills                    of a worker, each when all were at work again
@@ -18,7 +18,6 @@ of kills that a run has room for does not depend on how long a start takes. Noth
 from __future__ import annotations
 
 import argparse
-import contextlib
 import hashlib
 import importlib.util
 import itertools
@@ -39,6 +38,7 @@ from typing import Any
 import machine
 import torch
 from figures import median_and_max
+from in_turns import Contender, take_turns
 from job import NAME, Job, Log, NotInTime, wait_for
 from offspring import Offspring
 from public_scripts import SCRIPTS, Public, prepare
@@ -68,11 +68,9 @@ class Steps:
         """Pid -> wall times."""
         return {int(f.name): [float(line) for line in f.read_text().split("\n")[:-1]] for f in self.folder.iterdir()}
 
-    def a_second(self) -> float:
-        """Steps a second of the process that has most of them, its first ones left out."""
-        times = max(self.times().values(), key=len)
-        times = times[int(WARM * len(times)) :]
-        return (len(times) - 1) / (times[-1] - times[0])
+    def longest(self) -> list[float]:
+        """Those of the process that has most."""
+        return max(self.times().values(), key=len)
 
 
 def weights_in(file: Path) -> str:
@@ -91,45 +89,82 @@ def _tensors(value: Any, path: str = "") -> Iterator[tuple[str, torch.Tensor]]:
         yield from _tensors(item, f"{path}.{name}")
 
 
-def under_reknit(script: Public, clones: Path, folder: Path, *, kills: int, seed: int) -> dict[str, Any]:
-    """Train once with `reknit run`; returns what came of it.
+def _prepared(script: Public, clones: Path, folder: Path) -> tuple[Path, Steps, list[str], int]:
+    """Where a run is at home, its steps, the script's arguments, and the lines changed."""
+    home = folder / "home"
+    home.mkdir(parents=True)
+    changed = prepare(script, clones, home, script.epochs)
+    return home, Steps(folder), [word.format(epochs=script.epochs) for word in script.args], changed
+
+
+def _start(offspring: Offspring, script: Public, home: Path, steps: Steps, args: list[str]) -> Job:
+    flags = ["--slots", str(WORKERS), "--seed", "1", "--max-restarts", "1000", "--last-call", "60"]
+    env = {**steps.env, **script.env}
+    job = Job(offspring, home, str(home / script.script), args, workers=WORKERS, flags=flags, env=env)
+    job.start()
+    return job
+
+
+def _result(script: Public, job: Job) -> dict[str, Any]:
+    if code := job.wait(0):
+        raise NotInTime(f"it has ended with status {code}\n{job.printed()}")
+    verify = [sys.executable, "-m", "reknit.cli", "ledger", "verify", "--job", NAME]
+    proof = subprocess.run(verify, env=os.environ | {"REKNIT_HOME": str(job.home)}, capture_output=True, check=False)
+    digest = weights_in(job.home / script.result) if script.result else _state(job.printed())
+    return {"hash": digest, "samples_once": proof.returncode == 0}
+
+
+def calm_and_torchrun(script: Public, clones: Path, folder: Path) -> dict[str, Any]:
+    """Train with `reknit run` and with torchrun, in turns; returns what came of the first, and both their speeds.
+
+    Raises:
+        NotInTime: one does not end, or not well.
+    """
+    home, steps, args, _ = _prepared(script, clones, folder / "calm")
+    their_home, their_steps, *_ = _prepared(script, clones, folder / "torchrun")
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(WORKERS)]
+    command += [script.script, *args, *script.for_torchrun]
+    env, log = {"OMP_NUM_THREADS": "1", **their_steps.env, **script.env}, their_home / "printed.log"
+    with Offspring() as ours, Offspring() as theirs:
+        job = _start(ours, script, home, steps, args)
+        process = theirs.start(command, tag="torchrun", log=log, env=env, cwd=their_home)
+        runs = Contender(ours, job.ended), Contender(theirs, lambda: process.poll() is not None)
+        take_turns(runs, WITHIN)
+        if process.returncode:
+            raise NotInTime(f"torchrun has ended with status {process.returncode}\n{log.read_text()[-2000:]}")
+        result = _result(script, job)
+    if len(steps.times()) != WORKERS:
+        raise NotInTime(f"a worker of the calm run was replaced\n{job.printed()}")
+    # from the end: before the script's first step a worker tries its machine with optimizers of its own
+    count = int((1 - WARM) * len(their_steps.longest()))
+    for name, run, times in zip(
+        ("step_ms", "ddp_step_ms"), runs, (steps.longest(), their_steps.longest()), strict=True
+    ):
+        result[name] = 1e3 * (run.own_time(times[-1]) - run.own_time(times[-1 - count])) / count
+    return result
+
+
+def with_kills(script: Public, clones: Path, folder: Path, *, kills: int, seed: int) -> dict[str, Any]:
+    """Train with `reknit run` while workers are killed; returns what came of it.
 
     Raises:
         NotInTime: it does not end, or not well.
     """
-    home = folder / "home"
-    home.mkdir()
-    changed = prepare(script, clones, home, script.epochs)
-    steps, draw = Steps(folder), random.Random(seed)
-    args = [word.format(epochs=script.epochs) for word in script.args]
+    home, steps, args, changed = _prepared(script, clones, folder / "killed")
+    draw = random.Random(seed)
+    recovered: list[float | None] = []
     with Offspring() as offspring:
-        flags = ["--slots", str(WORKERS), "--seed", "1", "--max-restarts", "1000", "--last-call", "60"]
-        env = {**steps.env, **script.env}
-        job = Job(offspring, home, str(home / script.script), args, workers=WORKERS, flags=flags, env=env)
-        job.start()
-        recovered: list[float | None] = []
+        job = _start(offspring, script, home, steps, args)
         try:
-            with job.listening() if kills else contextlib.nullcontext((None, Log())) as (_, log):
+            with job.listening() as (_, log):
                 while len(recovered) < kills and (pids := _all_at_work(steps, job, log)):
                     time.sleep(draw.uniform(*MOMENT))
                     recovered.append(_kill_one(steps, job, draw, pids))
             wait_for("the end of the job", job.ended, WITHIN, every=0.1)
-            code = job.wait(0)
         except NotInTime as error:
             raise NotInTime(f"{error}\n{job.printed()}") from error
-        if code:
-            raise NotInTime(f"it has ended with status {code}\n{job.printed()}")
         took = [seconds for seconds in recovered if seconds is not None]
-        verify = [sys.executable, "-m", "reknit.cli", "ledger", "verify", "--job", NAME]
-        proof = subprocess.run(verify, env=os.environ | {"REKNIT_HOME": str(home)}, capture_output=True, check=False)
-    return {
-        "changed_lines": changed,
-        "kills": len(took),
-        "recover_s": took,
-        "hash": weights_in(home / script.result) if script.result else _state(job.printed()),
-        "samples_once": proof.returncode == 0,
-        "steps_a_second": steps.a_second(),
-    }
+        return {"changed_lines": changed, "kills": len(took), "recover_s": took, **_result(script, job)}
 
 
 def _state(printed: str) -> str:
@@ -184,28 +219,6 @@ def _kill_one(steps: Steps, job: Job, draw: random.Random, pids: list[int]) -> f
     return round(max(ends), 4)
 
 
-def under_torchrun(script: Public, clones: Path, folder: Path) -> float:
-    """Train with torchrun; returns steps a second.
-
-    Raises:
-        NotInTime: it does not end, or not well.
-    """
-    home = folder / "home"
-    home.mkdir()
-    prepare(script, clones, home, script.epochs)
-    steps = Steps(folder)
-    args = [word.format(epochs=script.epochs) for word in (*script.args, *script.for_torchrun)]
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(WORKERS)]
-    with Offspring() as offspring:
-        log = folder / "printed.log"
-        env = {"OMP_NUM_THREADS": "1", **steps.env, **script.env}
-        process = offspring.start([*command, script.script, *args], tag="torchrun", log=log, env=env, cwd=home)
-        wait_for("torchrun", lambda: process.poll() is not None, WITHIN, every=0.1)
-        if process.returncode:
-            raise NotInTime(f"torchrun has ended with status {process.returncode}\n{log.read_text()[-2000:]}")
-    return steps.a_second()
-
-
 def measured(name: str, clones: Path, *, kills: int, seed: int) -> dict[str, Any]:
     """Measure one script and return its record."""
     script = SCRIPTS[name]
@@ -213,12 +226,8 @@ def measured(name: str, clones: Path, *, kills: int, seed: int) -> dict[str, Any
     if missing:
         return {"script": name, "skipped": f"it needs {', '.join(missing)}"}
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path:
-        folders = [Path(path, each) for each in ("calm", "killed", "torchrun")]
-        for folder in folders:
-            folder.mkdir()
-        calm = under_reknit(script, clones, folders[0], kills=0, seed=seed)
-        peer = under_torchrun(script, clones, folders[2])
-        killed = under_reknit(script, clones, folders[1], kills=kills, seed=seed)
+        calm = calm_and_torchrun(script, clones, Path(path))
+        killed = with_kills(script, clones, Path(path), kills=kills, seed=seed)
     return {
         "script": name,
         "changed_lines": killed["changed_lines"],
@@ -226,7 +235,9 @@ def measured(name: str, clones: Path, *, kills: int, seed: int) -> dict[str, Any
         "hash_equal": calm["hash"] == killed["hash"],
         "median_s": median_and_max(killed["recover_s"])["median"],
         "worst_s": median_and_max(killed["recover_s"])["max"],
-        "samples_per_s_vs_ddp": round(calm["steps_a_second"] / peer, 3),
+        "samples_per_s_vs_ddp": round(calm["ddp_step_ms"] / calm["step_ms"], 3),
+        "step_ms": round(calm["step_ms"], 2),
+        "ddp_step_ms": round(calm["ddp_step_ms"], 2),
         "samples_once": calm["samples_once"] and killed["samples_once"],
         "hash": killed["hash"],
         "load_1m": machine.load(),

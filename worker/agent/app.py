@@ -217,7 +217,7 @@ class Agent:
     async def _tick(self, bus: Bus) -> None:
         count, contact = 0, Contact()
         while True:
-            await asyncio.sleep(_TICK)
+            await asyncio.sleep(_TICK - time.monotonic() % _TICK)  # see `BusThread.every`
             count += 1
             looks = {w: look for w, r in self._running.items() if (look := procfs.look(r.hand.pid)) is not None}
             self._feed(Ticked(time.monotonic(), looks))

@@ -195,12 +195,12 @@ class Buffers:
 
     def commit(self) -> None:
         """Take the present ones as committed: a result was applied, a state loaded, or the script has changed some."""
-        if self.outdated:
+        fitting = [now if (now := held.now) is not None and _form(now) == held.form else None for held in self.held]
+        if (self._counted != self._count() or any(now is None for now in fitting)) and self.outdated:
             self.lay_out()
             return
-        for held in self.held:
-            now = held.now
-            if now is not None and _form(now) == held.form:
+        for held, now in zip(self.held, fitting, strict=True):
+            if now is not None:
                 held.committed = now.clone()
 
     def restore(self) -> None:

@@ -7,16 +7,19 @@ belong to its slot, so it does not matter in which process, nor whether it was f
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import msgspec
 import torch
 from torch._utils import ExceptionWrapper
+from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from reknit.core import log
@@ -27,6 +30,7 @@ from .dataset_changes import marks
 
 _log = log.get("loader")
 _OFTEN = 5
+_BY_VALUE = 32 << 10  # bytes: half of a pipe
 _begin = DataLoader.__iter__
 """As torch has it: the script's own loaders may be watched."""
 Key = tuple[int, int, int]
@@ -221,9 +225,23 @@ class ProcessInit:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
         info = get_worker_info()
         if info is not None:
+            ForkingPickler.register(torch.UntypedStorage, _sent)
             object.__setattr__(info, "dataset", self._dataset)  # it is frozen
         if self._own is not None:
             self._own(number)
+
+
+def _sent(storage: torch.UntypedStorage) -> Any:
+    """Labels and tokens go through the pipe: for shared memory torch makes a connection for each tensor."""
+    if storage.device.type != "cpu" or not 0 < storage.nbytes() <= _BY_VALUE:
+        return reduce_storage(storage)
+    return _received, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
+
+
+def _received(data: bytes) -> torch.UntypedStorage:
+    storage = torch.UntypedStorage(len(data), device="cpu")
+    ctypes.memmove(storage.data_ptr(), data, len(data))
+    return storage
 
 
 def _as_it_is(value: Any) -> Any:

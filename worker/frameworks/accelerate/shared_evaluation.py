@@ -9,8 +9,9 @@ if computing them changes anything, in the model or in the script.
 
 from __future__ import annotations
 
+import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import accelerate
@@ -51,6 +52,7 @@ class SharedEvaluation(Unshared):
     ) -> None:
         super().__init__(loader)
         self._driver, self._others, self._compute, self._uses = driver, others, compute, uses
+        self._last: list[Any] = []  # the last batch, if it came with a share
 
     def __iter__(self) -> Iterator[tuple[bool, Any]]:
         driver, loader = self._driver, self.loader
@@ -79,16 +81,12 @@ class SharedEvaluation(Unshared):
                     "an evaluation has changed its model behind the gather, and later batches were computed before",
                     hint="call the model in a function of your own there: then each worker computes all batches",
                 )
-        for batch in self._read(range(given, count), seed):
+        batches = self._last if self._last and given == count - 1 else self.loader.seeded(range(given, count), seed)
+        for batch in _seeded(range(given, count), batches, seed):
             yield False, batch
 
     def _used(self) -> list[Any]:
         return [getattr(one, "__self__", one) for one in self._uses()]
-
-    def _read(self, numbers: Sequence[int], seed: int) -> Iterator[Any]:
-        for number, batch in zip(numbers, self.loader.seeded(numbers, seed), strict=True):
-            seed_all(seed - number - 1)
-            yield batch
 
     def _shares(self, count: int, seed: int, modules: list[torch.nn.Module], digest: str) -> list[list[Any]]:
         """For each process, what is gathered of its batches among the first `count`; empty if one cannot tell it."""
@@ -113,7 +111,7 @@ class SharedEvaluation(Unshared):
             return []
         return [msgpack_codec.unpack(known[rank].tensors[0].numpy().data) for rank in range(scope.size)]
 
-    def _share(self, numbers: Sequence[int], seed: int, modules: list[torch.nn.Module]) -> bytes:
+    def _share(self, numbers: range, seed: int, modules: list[torch.nn.Module]) -> bytes:
         """What is gathered of these batches, encoded; empty if everybody has to compute it."""
         if any(part._forward_hooks or part._forward_pre_hooks for part in modules):  # noqa: SLF001 - no public name
             return b""
@@ -127,17 +125,27 @@ class SharedEvaluation(Unshared):
         found: list[Any] = []
         size = 0
         with watched(touched):
-            for batch in self._read(numbers, seed):
+            # else a loader process would be started for the last batch alone
+            batches = self.loader.seeded([*numbers, numbers.stop] if self.loader.num_workers else numbers, seed)
+            for batch in _seeded(numbers, itertools.islice(batches, len(numbers)), seed):
                 found.append(value_snapshot.encode(self._compute(batch), "gathered"))
                 size += len(msgpack_codec.pack(found[-1])) + 1
                 stays = len(found) > 1 or all(cell.take() is kept for cell, kept in before)
                 if not stays or found[-1] is None or size * len(numbers) > MOST_BYTES * len(found):
                     found = []
                     break
+            else:
+                self._last = list(batches)
         changed = [(cell, kept) for cell, kept in before if cell.take() is not kept]
         for cell, kept in changed:
             cell.put(kept)
         return msgpack_codec.pack(found) if found and not changed else b""
+
+
+def _seeded(numbers: range, batches: Iterable[Any], seed: int) -> Iterator[Any]:
+    for number, batch in zip(numbers, batches, strict=True):
+        seed_all(seed - number - 1)
+        yield batch
 
 
 def _is_known(used: Any) -> bool:

@@ -81,19 +81,19 @@ class BusThread:
         """Call something again and again on the bus thread, first at once; returns what stops it.
 
         It must not block. If it raises, that is logged and it is called again. Calls that were missed are left out.
+        Later calls are at multiples of `seconds` by the machine's clock: the heartbeats of a node arrive together, and
+        a service wakes up once for all of them.
         """
         stopped = threading.Event()
 
         async def repeat() -> None:
             loop = asyncio.get_running_loop()
-            due = loop.time()
             while not stopped.is_set():
                 try:
                     call()
                 except Exception as error:  # noqa: BLE001 - one failed heartbeat must not end all heartbeats
                     _log.error("repeated call failed", exc_info=error)
-                due = max(due + seconds, loop.time())
-                await asyncio.sleep(due - loop.time())
+                await asyncio.sleep(seconds - loop.time() % seconds)
 
         self._soon(lambda _bus: self._tasks.start(repeat()))
         return stopped.set

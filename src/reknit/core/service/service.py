@@ -234,15 +234,12 @@ class Runner(Generic[S]):
         return Told(job, what, now, at=now + self._bus.ahead)
 
     async def _tick_on(self, seconds: float) -> None:
-        loop = asyncio.get_running_loop()
-        due = loop.time()
         while True:
             now = time.monotonic()
             for name, job in list(self._jobs.items()):
                 if not job.ended or now - job.ended < _TICKS_AFTER_END:
                     self._tell(self._now(name, Tick()))
-            due = max(due + seconds, loop.time())
-            await asyncio.sleep(due - loop.time())
+            await asyncio.sleep(seconds - time.monotonic() % seconds)  # see `BusThread.every`
 
     async def _measure_on(self) -> None:
         while True:
