@@ -38,11 +38,12 @@ def start(
     pause: float = 0.0,
     slots: int = 4,
     script: Path | None = None,
+    flags: tuple[str, ...] = (),
 ) -> Command:
     """Start a script of some kind as a job of that name; `weights` reads what it leaves."""
     folder = place.folder / f"{kind}-{workers}"
     folder.mkdir(exist_ok=True)
-    flags = ("--job", f"{kind}{workers}", "--node", "n", "--nproc-per-node", str(workers), "--slots", str(slots))
+    flags += ("--job", f"{kind}{workers}", "--node", "n", "--nproc-per-node", str(workers), "--slots", str(slots))
     env = place.env | {"OMP_NUM_THREADS": "1"}
     return place.start(
         "run", *flags, str(script or script_of(kind)), kind, str(epochs), str(folder), str(pause), env=env

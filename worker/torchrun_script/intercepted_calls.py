@@ -23,6 +23,7 @@ from torch.utils.data import IterableDataset
 
 from reknit.core.errors import UsageError
 from reknit.worker.data.batches import seed_all
+from reknit.worker.script import training_dependency
 
 from .batches.batch_feed import Feed
 from .batches.recreate_batch_sources import Sources
@@ -69,7 +70,8 @@ class Driver:
         self._said = said
         self._thread = threading.get_ident()
         self._inside = self._draws = False
-        self._sources = Sources()
+        self._sources = Sources(scope.shards)
+        self._harmless: set[str] = set()  # see `shard`
         self._places: dict[str, DrawPlace] = {}
 
     def join(self, run: Run) -> None:
@@ -174,6 +176,26 @@ class Driver:
     def source(self, make: Callable[[], Any]) -> Any:
         """The script makes something that may give batches."""
         return self._sources.note(make)
+
+    def shard(self, value: Any, place: str, ranks: tuple[str, ...], variable: str = "") -> Any:
+        """The script has computed something by a rank: see `find_rank_shards`.
+
+        Raises:
+            UsageError: in a round, which trains with it.
+        """
+        if torch.compiler.is_compiling() or self.scope.turn is not None or self._inside:
+            return value
+        frame, steering = sys._getframe(1), self.steering  # noqa: SLF001 - the script's
+        if self.scope.shards.note(value, place, ranks, variable, frame) and self.steers and steering is not None:
+            in_round = not steering.steps.complete and not steering.unopened and not steering.comes
+            if in_round and self.scope.process() is None and self.scope.size > 1 and place not in self._harmless:
+                if training_dependency.depends_on(frame):
+                    raise UsageError(
+                        f"{place} cuts by the rank in a training step, where a worker has the batches of several",
+                        hint=f"leave the sharing to the DistributedSampler; else {USE_THE_RING}",
+                    )
+                self._harmless.add(place)
+        return value
 
     def draw(self, place: str, source: Any, draw: Draw) -> Any:
         """The script makes a batch itself; see `find_batch_creation` for this and the two that follow."""

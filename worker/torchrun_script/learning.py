@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import inspect
+import itertools
 import sys
 from types import FrameType
 from typing import Any
@@ -18,6 +19,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from reknit.core.errors import UsageError
+from reknit.worker.script import resolve_objects
 
 from .batches import iterations_per_step
 from .batches.batch_feed import Feed
@@ -27,6 +29,7 @@ from .distributed_model import SteeredModel
 from .loops.loop_steering import Around, Loops
 from .script_made_batches import DrawPlace
 from .script_state import iterator_state, script_variables
+from .script_state.carried_slice import Source, source_of
 
 _Key = tuple[str, int]
 _Buffer = tuple[torch.nn.Module, str, torch.Tensor, torch.Tensor]
@@ -48,6 +51,7 @@ class Learned:
         inner: id of the loop in it in which a step's batches are fetched and worked on; empty: there is none.
         given: for each of its rounds in the first step, by number, the loop's item and the batch.
         asks: the script has come to collectives before the last `loss.backward()`.
+        source: see there.
     """
 
     rounds: Rounds
@@ -56,6 +60,7 @@ class Learned:
     inner: str
     given: dict[int, tuple[Any, Any]]
     asks: bool
+    source: Source
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -76,6 +81,7 @@ class _Fetched:
     batch: Any = None
     around: list[Around] = dataclasses.field(default_factory=list)  # loops in which it was asked for
     pulls: int = 0  # batches so far
+    frames: list[tuple[FrameType, int]] = dataclasses.field(default_factory=list)  # that asked, with their lines
 
     def feeds(self, around: list[Around]) -> bool:
         """True if it was fetched for a round of the loops that stand around now, and not in one that is over."""
@@ -103,6 +109,7 @@ class Learning:
         self._fetched = self._loaded  # which of both the script trains with
         self._since: collections.deque[_Fetched] = collections.deque(maxlen=_MOST)  # asked for since the last backward
         self._kept: dict[str, script_variables.Kept] = {}
+        self._names: dict[str, frozenset[str]] = {}
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._of_modules: dict[str, list[_Buffer]] = {}
         self._weights: list[float] = []
@@ -114,6 +121,7 @@ class Learning:
         """A round of some loop begins: it may be the first one that trains."""
         if not self._calls and SteeredModel.made:
             self._kept[loop] = script_variables.keep(frame)
+            self._names[loop] = frozenset(frame.f_locals)
             self._of_modules[loop] = _buffers(frame)
 
     def pull(self, feed: Feed | DrawPlace, around: list[Around]) -> Any:
@@ -140,6 +148,7 @@ class Learning:
                 iterator_state.begin_step(one, around)
             self._buffers = [(b, b.detach().clone()) for model in SteeredModel.made for b in model.buffers()]
         fetched.feed, fetched.batch, fetched.around = feed, batch, around
+        fetched.frames = [(one, one.f_lineno) for one in resolve_objects.of_the_script(sys._getframe())]  # noqa: SLF001
         self._since.append(_Fetched(feed, around=around))
         return batch
 
@@ -159,6 +168,7 @@ class Learning:
                 f"a round makes its batch at several places: {', '.join(sorted(places))}",
                 hint=f"have one function make all that a round works on; else {USE_THE_RING}",
             )
+        self._check_one_loader(loops)
         self._since.clear()
         if around.keys().isdisjoint(_key(one) for one in self._fetched.around):
             raise UsageError(
@@ -180,6 +190,20 @@ class Learning:
                 loop.own.in_step = True
         items = {key: (loop.count, loop.item) for key, loop in around.items() if loop is not None}
         self._calls.append(_Call(self._fetched.pulls, self._fetched.batch, frozenset(around), items))
+
+    def _check_one_loader(self, loops: list[Around]) -> None:
+        """Only one loader's batches are shared out: of another one, each process would get this worker's."""
+        now = {_key(one) for one in loops}
+        fed = [
+            (next(key for key in map(_key, one.around) if key in now), id(one.feed.loader.dataset))
+            for one in self._since
+            if isinstance(one.feed, Feed) and one.feeds(loops)
+        ]
+        if self._fetched is self._loaded and len({dataset for key, dataset in fed if key == fed[-1][0]}) > 1:
+            raise UsageError(
+                f"a round of the loop at {fed[-1][0][0]} takes batches from several loaders",
+                hint=f"have one dataset give all that a round works on; else {USE_THE_RING}",
+            )
 
     def _has_loader(self, around: list[Around]) -> bool:
         """True if a loader over numbered samples gives the batches of these loops."""
@@ -280,7 +304,14 @@ class Learning:
         for call in self._calls:
             count, item = call.items.get(_key(at), (0, None))
             given.setdefault(count, (item, call.batch))
-        return Learned(rounds, at, feed, "" if drawn else self._inner_of(at), given, self._asks)
+        frames = self._fetched.frames
+        frames = [
+            *itertools.takewhile(lambda one: one[0] is not at.frame, frames),
+            (at.frame, dict(frames).get(at.frame, 0)),
+        ]
+        made_at = feed.place if isinstance(feed, DrawPlace) else ""
+        source = source_of(frames, self._names[at.place.id], drawn=drawn, made_at=made_at)
+        return Learned(rounds, at, feed, "" if drawn else self._inner_of(at), given, self._asks, source)
 
     def _inner_of(self, at: Around) -> str:
         """The outermost `for` loop inside of another one that has stood around all that belongs to the step."""

@@ -31,6 +31,7 @@ class Ranks:
 
     Attributes:
         turn: which process is run now, where this worker runs several (`each_rank`); else None.
+        process: likewise, also where others are yet to be run.
         acted: the script has heard here that it is 0, since this was last set to False.
         changed: it has changed variables where it is.
         objects: that the first one has made before training, and this one has not.
@@ -43,6 +44,7 @@ class Ranks:
         self._acts = acts
         self.stood_in = False
         self.turn: Callable[[], int | None] = lambda: None
+        self.process: Callable[[], int | None] = lambda: None
         self.acted = self.changed = self._acted_last = False
         self.objects: list[RankZeroObject] = []
         self.stands_up: Callable[[], None] = lambda: None
@@ -157,7 +159,7 @@ class Rank(int):
 
         `node * gpus + gpu` is a rank as well, on the first node: a 0 that may not be rank 0.
         """
-        total = other + (self._ranks.turn() or 0)
+        total = other + (self._ranks.process() or 0)
         return total if other else Rank(total, self._ranks)
 
     __radd__ = __add__

@@ -52,13 +52,13 @@ class Processes:
         self._calls: _Collectives | None = None
         self._process = os.getpid()
         self.scope = CollectiveScope()
-        self.ranks.turn = lambda: self.scope.turn
+        self.ranks.turn, self.ranks.process = lambda: self.scope.turn, self.scope.process
         self.driver = Driver(torch.Tensor.backward, self._say, self.scope, self.ranks)
         self.loop, self.round, self.arrived = self.driver.loops.loop, self.driver.loops.round, self.driver.loops.arrived
         self.source, self.draw = self.driver.source, self.driver.draw
         self.current, self.ahead = self.driver.current, self.driver.ahead
         self.stands_in, self.changes, self.function = self.ranks.stands_in, self.ranks.changes, self.scope.function
-        self.zero_makes = self.driver.zero_makes
+        self.zero_makes, self.shard = self.driver.zero_makes, self.driver.shard
         self.shares: Callable[..., Unshared] = Unshared
 
     def _is_zero(self) -> bool:

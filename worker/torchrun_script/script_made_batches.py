@@ -44,7 +44,7 @@ _PEEKS = 8
 _FAR = 256
 """Batches that are gone through again without much ado."""
 _LOOKS = frozenset({0, 1, 2, 4, 8, 16})
-"""Steps of a worker before which it looks whether its batches depend on random numbers alone."""
+"""Steps before which a worker looks whether its batches depend on random numbers alone."""
 _PLAIN = (int, float, bool, str)
 RESTART = "or start the script with `reknit run --restart`"
 
@@ -180,6 +180,8 @@ class DrawPlace:
                 self._running.clear()
                 found.add(_digest(self.batch(1, 0)))
             self._everywhere = len(found) > 1
+            source = self.source if self._make is None else self._running[1].source
+            self._sources.shards.check(f"what makes the batches at {self.place}", self.draw, (source,), {})
             if self._make is not None and _digest(self.batch(0, 0)) in found:
                 raise UsageError(
                     f"the batches that {self.place} makes are the same in each process",
@@ -331,7 +333,7 @@ class OwnBatches(Batches):
     def __init__(self, place: DrawPlace, rounds: int, slots: int) -> None:
         super().__init__(None, Course(ENDLESS * slots * rounds, rounds, slots, 1, 0, order="draws"))
         self._place, self._rounds = place, rounds
-        self._step, self._steps = -1, 0
+        self._step = -1
 
     @property
     def size(self) -> int:
@@ -354,10 +356,9 @@ class OwnBatches(Batches):
         """The batches of a process for a step."""
         if step != self._step:
             self._place.check()
-            if self._steps in _LOOKS:
+            if step in _LOOKS:
                 self._place.check_steady()
             self._step = step
-            self._steps += 1
         numbers = range(step * self._rounds, (step + 1) * self._rounds)
         rounds = [Round(self._place.batch(slot, n), slot_seed(self.course.seed, n, slot)) for n in numbers]
         self.seed_all(slot_seed(self.course.seed, step, slot))

@@ -25,6 +25,7 @@ from .ring_interface import Run
 from .ring_steps import RingSteps
 from .script_made_batches import DrawPlace
 from .script_state import iterator_state, script_variables
+from .script_state.carried_values import CarriedValues
 from .script_state.fast_forward import FastForward
 from .script_state.leftover_gradients import LeftOver
 from .script_state.script_place import ScriptPlace, Travelling, seek
@@ -64,7 +65,11 @@ class Steering:
             self._ahead.listen(self._loop)
         self._first = script_variables.marks(self._frame)
         self._zero, self._late = ZeroVariables(self._first), False
-        self._loose = LooseTensors(self._frame)
+        self._carried = CarriedValues(
+            learned.at, learned.source, size=run.size, draws=isinstance(learned.feed, DrawPlace)
+        )
+        self._loose = LooseTensors(self._frame, self._carried)
+        self._reads = iterator_state.reads_batch(self._loop, learned.source.chain, learned.given.values())
         self._own = Travelling(self._place)
         self._kept: script_variables.Kept | None = None
         self._pulled: Any = None
@@ -101,6 +106,7 @@ class Steering:
             Continue: always.
         """
         self.steps.next_step()
+        self._carried.first_step(self.steps.number)
         coming = self._own.coming
         # an iterator of the script's has begun already: it must begin anew, with the others' values
         anew = at.loop is not None and at.loop.own is not None and self.steps.number > 0
@@ -231,6 +237,8 @@ class Steering:
                 f"the loop at {self.rounds.loop} was left before the end of its epoch, and begins anew",
                 hint=f"an epoch is the whole dataset: give the loader a Subset if less is wanted, or {USE_THE_RING}",
             )
+        if self._carried.watched:
+            self._carried.step_begins(at.frame, self.steps.number + 1, begins_epoch=self._over)
         self._zero.look(self._ranks, begins_epoch=self._over)
         if self._over and self._inner is not None:  # what the script does between two epochs it has done once
             loop, frame, _ = self._inner
@@ -284,6 +292,8 @@ class Steering:
         Raises:
             Continue: the script has another one to go through.
         """
+        if self._carried.watched:
+            self._carried.slot_ends()
         if not self.steps.end_slot(self._tell):
             for zero in self.steps.told():  # process 0 may have told what only it knows
                 self._zero.hear(zero, self._kept, self._frame)
@@ -331,7 +341,7 @@ class Steering:
             if self.rounds.drawn:
                 pairs = zip(self._given.values(), self.steps.queue, strict=False)
                 again = [swap(item, old, new, own=at.loop.own is not None) for (item, old), new in pairs]
-                if any(item is DRAW for item in again):  # the loop's chain makes something else of a batch
+                if self._reads or any(item is DRAW for item in again):  # the loop's chain makes something of a batch
                     iterator_state.check_repeatable(at.loop)
                     again, self._rewinds = [DRAW] * len(self.steps.queue), self._ahead is None
                 else:

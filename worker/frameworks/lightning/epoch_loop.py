@@ -67,7 +67,7 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         call._call_callback_hooks(trainer, "on_train_batch_start", self._batch, index)
         if call._call_lightning_module_hook(trainer, "on_train_batch_start", self._batch, index) == -1:
             raise UsageError(
-                f"on_train_batch_start has ended epoch {step.epoch} in step {step.index}: here it uses each sample",
+                f"on_train_batch_start has ended epoch {step.epoch + 1} in step {step.index}: here it uses each sample",
                 hint="set trainer.should_stop to end the run, or train on fewer samples",
             )
         if before and content_digest.digest(self._batch) != before:

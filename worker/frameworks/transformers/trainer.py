@@ -124,7 +124,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
             elif self.control.should_epoch_stop:
                 raise UsageError(
-                    f"a callback has ended epoch {step.epoch} after step {step.index}: in a ring it uses each sample",
+                    f"a callback has ended epoch {step.epoch + 1} after step {step.index}: here it uses each sample",
                     hint="set control.should_training_stop to end the run, or train on fewer samples",
                 )
         self.control.should_training_stop = True

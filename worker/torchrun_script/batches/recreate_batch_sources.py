@@ -11,11 +11,14 @@ from typing import Any
 import numpy as np
 import torch
 
+from .rank_shards import RankShards
+
 
 class Sources:
-    """How the script has made what gives its batches."""
+    """How the script has made what gives its batches; `shards`: what cannot be made again."""
 
-    def __init__(self) -> None:
+    def __init__(self, shards: RankShards | None = None) -> None:
+        self.shards = shards or RankShards()
         self._made: dict[int, tuple[weakref.ref[Any], Callable[[], Any]]] = {}  # by the ids of objects that live
         self._last: dict[Any, tuple[Any, Callable[[], Any]]] = {}  # of each place, where it can't be known if one lives
 

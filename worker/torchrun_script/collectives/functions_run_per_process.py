@@ -15,8 +15,7 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from types import FunctionType
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
@@ -24,6 +23,8 @@ import torch
 from reknit.core.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.script import training_dependency
+from reknit.worker.torchrun_script.batches.rank_shards import RankShards
+from reknit.worker.torchrun_script.distributed_model import SteeredModel
 from reknit.worker.torchrun_script.loops.inline_evaluation import NAME
 
 from .classify_functions import FunctionKinds
@@ -31,6 +32,7 @@ from .each_rank import EachRank, Ended, Others
 from .mutable_object import watched
 from .process_group import Given, place_in_script
 from .process_memory import Memory
+from .reachable_objects import the_scripts
 
 _IDLE = 2
 """Calls in which a function has read no batches, after which it seems to be a small one, called in each step."""
@@ -81,13 +83,14 @@ class _Call:
     def __init__(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.function, self.args, self.kwargs = function, args, kwargs
         self.each: EachRank | None = None
-        self.loaded = self.trained = False
+        self.loaded = self.trained = self.checked = False
 
 
 class CollectiveScope:
     """See the module; the `Exchange` of a script's process group."""
 
     def __init__(self) -> None:
+        self.shards = RankShards()
         self._joined: Script | None = None
         self._kinds = FunctionKinds()
         self._modules: dict[int, dict[str, Any]] = {}
@@ -190,7 +193,16 @@ class CollectiveScope:
 
     def rank(self) -> int:
         """See `Exchange`."""
-        return self._script.rank() if self.turn is None else self._script.own(self._script.rank(), self.turn)
+        process = self.process()
+        return self._script.rank() if process is None else self._script.own(self._script.rank(), process)
+
+    def process(self) -> int | None:
+        """As `turn`; also before the first collective of a function that evaluates, once the model is made."""
+        if self.turn is None and SteeredModel.made:
+            for call in self._open:
+                if call.each is not None and (call.loaded or not self._kinds.trains(call.function.__code__)):
+                    return call.each.turn
+        return self.turn
 
     @property
     def turn(self) -> int | None:
@@ -214,7 +226,7 @@ class CollectiveScope:
                 me, touched = int(self._script.rank()), set[int]()
                 stack.enter_context(watched(touched))
                 modules, own = self._modules.values(), self._script.own
-                roots = list(_the_scripts(call, self._modules))
+                roots = list(the_scripts(call, self._modules))
                 memory = Memory(roots, me=me, size=self.size, modules=modules, touched=touched, own=own)
                 stack.callback(memory.enter, me)
                 memory.enter(rank)
@@ -244,6 +256,10 @@ class CollectiveScope:
             assert call.each is not None
             self._in = call.each
             self._in.begin(self._script.others(call.function.__qualname__))
+        for call in self._open if len(needs) > 1 and given.call != "barrier" else ():
+            if call.each is self._in and not call.checked:
+                call.checked = True
+                self.shards.check(f"{self._in.name}()", call.function, call.args, call.kwargs)
         outside = self._begun and not any(call.loaded for call in self._open if call.each is self._in)
         if outside and len(needs) == self.size:
             _for_a_log(given.where, f"what {self._in.name}() sums up was not measured in it", key=self._in.name)
@@ -358,18 +374,6 @@ class CollectiveScope:
                 )
         others.done()
         return dict(others.known(0))
-
-
-def _the_scripts(call: Any, modules: Mapping[int, Any]) -> Iterator[Any]:
-    """The script's own functions in what is called, and what they are called with."""
-    if isinstance(call, functools.partial):
-        for part in (call.func, *call.args, *call.keywords.values()):
-            yield from _the_scripts(part, modules)
-    elif isinstance(call, FunctionType) and id(call.__globals__) not in modules:
-        for cell in call.__closure__ or ():
-            yield from _the_scripts(cell.cell_contents, modules)
-    else:
-        yield call
 
 
 @functools.cache

@@ -7,7 +7,7 @@ import functools
 import random
 import sys
 import types
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -217,6 +217,18 @@ class Finder:
                 )
             )
             self._later(_slots(one, slots).items())
+
+
+def the_scripts(call: Any, modules: Mapping[int, Any]) -> Iterator[Any]:
+    """The script's own functions in what is called, and what they are called with."""
+    if isinstance(call, functools.partial):
+        for part in (call.func, *call.args, *call.keywords.values()):
+            yield from the_scripts(part, modules)
+    elif isinstance(call, types.FunctionType) and id(call.__globals__) not in modules:
+        for cell in call.__closure__ or ():
+            yield from the_scripts(cell.cell_contents, modules)
+    else:
+        yield call
 
 
 def _data(one: type) -> dict[str, Any]:

@@ -36,7 +36,7 @@ import re
 import sys
 from types import CodeType
 
-from . import find_batch_creation, gathering_loops, inline_evaluation
+from . import find_batch_creation, find_rank_shards, gathering_loops, inline_evaluation
 from .find_batch_creation import STEERING
 
 _RANKS = frozenset({"RANK", "LOCAL_RANK"})
@@ -95,6 +95,7 @@ def rewrite(text: str | bytes, file: str, name: str) -> tuple[CodeType, tuple[Lo
     gathering_loops.split(tree)
     ast.fix_missing_locations(tree)
     inline_evaluation.put_in_functions(tree)
+    find_rank_shards.mark(tree, name)
     rewriter = _Rewriter(name)
     ast.fix_missing_locations(rewriter.visit(tree))
     return compile(tree, file, "exec", dont_inherit=True), tuple(rewriter.loops)

@@ -6,21 +6,23 @@
             self.rounds += 1
 
 If it hands the batch on as it is, a repeated round passes it by: what it changed between the step's rounds is done
-again. If it makes something else of the batch it has to be asked again: then, at the moment when it asks the loader,
+again. If it reads or changes the batch it has to be asked again: then, at the moment when it asks the loader,
 all is put back to what it was when it did so the first time, its own variables too.
 """
 
 from __future__ import annotations
 
+import ast
 import gc
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
 from reknit.core.errors import UsageError
-from reknit.worker.torchrun_script.loops.loop_steering import Around, Loop
+from reknit.worker.script import resolve_objects
+from reknit.worker.torchrun_script.loops.loop_steering import DRAW, Around, Loop, swap
 
 from . import script_variables
 
@@ -87,14 +89,47 @@ def begin_step(at: Around, around: list[Around]) -> None:
         at.loop.own.begin_step(around[: around.index(at)])
 
 
+def reads_batch(loop: Loop | None, chain: Sequence[tuple[FrameType, int]], given: Iterable[tuple[Any, Any]]) -> bool:
+    """True if a loop's iterators do more with a batch than hand it on: count its tokens, or change it in place.
+
+    Args:
+        loop: over the batches.
+        chain: see `Source`.
+        given: its items so far, each with the batch.
+    """
+    batch = list(given)[-1][1]
+    for frame, _ in chain:
+        names = {name for name, value in frame.f_locals.items() if swap(value, batch, None) is not DRAW}
+        source = resolve_objects.node_of(frame.f_code)
+        if source is None:  # a generator expression
+            return True
+        parts = list(ast.walk(source))
+        gives = [one.value for one in parts if isinstance(one, ast.Yield | ast.Return)]
+        gives += [part for one in gives if isinstance(one, ast.Tuple) for part in one.elts]
+        for one in parts:
+            if (
+                isinstance(one, ast.Name)
+                and isinstance(one.ctx, ast.Load)
+                and one.id in names | {"map"}
+                and one not in gives
+            ):
+                return True
+    return loop is not None and any(isinstance(one, map) for one in _iterators(loop))
+
+
 def check_repeatable(loop: Loop) -> None:
     """The loop will draw several items for one round. Raises UsageError: they would be counted."""
+    if any(isinstance(one, _COUNTS) for one in _iterators(loop)):
+        raise _counted(loop)
+
+
+def _iterators(loop: Loop) -> Iterator[Any]:
     todo: list[Any] = [loop.iterable]
     while todo:
-        one = todo.pop()
-        if isinstance(one, _COUNTS):
-            raise _counted(loop)
-        if isinstance(one, zip | map):
+        yield (one := todo.pop())
+        if isinstance(one, enumerate):
+            todo += gc.get_referents(one)[:1]
+        elif isinstance(one, zip | map):
             todo += next((held for held in gc.get_referents(one) if isinstance(held, tuple)), ())
         elif type(one).__name__.startswith("tqdm"):
             todo.append(getattr(one, "iterable", None))

@@ -17,6 +17,7 @@ import xxhash
 from reknit.worker.script import value_snapshot
 
 from . import script_variables
+from .carried_values import CarriedValues
 
 _NO_NAME = re.compile(r"\W+")
 _SPOTS = 64
@@ -47,27 +48,35 @@ class LooseTensors:
 
     Args:
         frame: where the script goes through its batches; as long as it is there.
+        carried: what else goes along.
     """
 
-    def __init__(self, frame: FrameType) -> None:
+    def __init__(self, frame: FrameType, carried: CarriedValues | None = None) -> None:
+        self._carried = carried
         self._frame: FrameType | None = frame
         self._first = {path: _Seen(tensor) for path, _, _, tensor in script_variables.large_tensors(frame)}
 
     def follow(self, frame: FrameType) -> None:
         """The script is in another call of that function."""
         self._frame = frame
+        if self._carried is not None:
+            self._carried.frame = frame
 
-    def state_dict(self) -> dict[str, torch.Tensor]:
+    def state_dict(self) -> dict[str, Any]:
         """Path -> tensor of those that have changed."""
         here = script_variables.large_tensors(self._frame)
-        return {
+        carried = self._carried and self._carried.state_dict()
+        state: dict[str, Any] = {"carried": carried} if carried else {}
+        return state | {
             path: tensor.detach()
             for path, _, _, tensor in here
             if path not in self._first or self._first[path].has_changed(tensor)
         }
 
-    def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """In place if they fit."""
+        if self._carried is not None:
+            self._carried.load_state_dict(state.get("carried", {}))
         here = {
             path: (holder, name, tensor) for path, holder, name, tensor in script_variables.large_tensors(self._frame)
         }

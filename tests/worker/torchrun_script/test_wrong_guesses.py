@@ -1,0 +1,147 @@
+"""What a wrong guess could be (docs/torchrun.md): each case is served, refused or said."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support import steered_jobs
+from support.agents import until
+from support.launchers import Place
+
+SCRIPT = steered_jobs.KINDS.with_name("kinds_to_guess.py")
+SERVED = ["tokens_beside", "changed_in_place", "mapped", "prefetcher_with_tokens", "arrays", "alike_in_all"]
+SERVED += ["evaluates_and_cuts", "drawn_and_cut_inside", "optimizer_anew"]
+GOES_ALONG = ["arrays", "drawn_from_late_changes", "tokens_beside"]
+REFUSED = {
+    "running_mean": "mean is made of each process's own batches",
+    "hidden_state": "hidden is made of each process's own batches",
+    "table_of_losses": "table is made of each process's own batches",
+    "tokens_so_far": "tokens depends on how many batches",
+    "rate_by_accuracy": "the training goes by it later",
+    "prefetcher_counts": "count depends on how many batches",
+    "asked_counts": "number depends on how many batches",
+    "asked_counts_behind": "state['rounds'] depends on how many batches",
+    "module_counts": "calls depends on how many batches",
+    "weights_by_next": "goes by next(weights)",
+    "two_loaders": "takes batches from several loaders",
+    "drawn_from_shard": "reads data, which kinds_to_guess.py:",
+    "drawn_between_bounds": "reads first, which kinds_to_guess.py:",
+    "cut_in_the_step": "cuts by the rank in a training step",
+    "evaluates_shard": "evaluate() reads samples, which kinds_to_guess.py:",
+    "evaluates_picked": "evaluate() reads samples, which kinds_to_guess.py:",
+}
+SAID = {
+    "late_mean": "mean is made of each process's own batches",
+    "rate_by_own_losses": "total is made of each process's own batches",
+    "optimizer_anew": "no worker can join or be replaced",
+    "in_a_library": "calls: [1, 2, 3, 4]",
+}
+QUICK = {"running_mean", "prefetcher_counts", "two_loaders", "drawn_from_shard", "evaluates_shard"}
+pytestmark = pytest.mark.timeout(280)
+
+
+@pytest.fixture(scope="module")
+def logs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """What the kinds have said whose tests are selected."""
+    names = {one.name for one in request.session.items}
+    kinds = [kind for kind in REFUSED | SAID if names & {f"test_refused[{kind}]", f"test_said[{kind}]"}]
+    folder = tmp_path_factory.mktemp("guesses")
+    command = [sys.executable, str(SCRIPT.with_name("each_alone.py")), str(SCRIPT), str(folder), *kinds]
+    env = os.environ | {"OMP_NUM_THREADS": "1", "WORLD_SIZE": "4", "REKNIT_HOME": str(folder)}
+    subprocess.run(command, check=True, env=env, cwd=folder)
+    return {file.stem: file.read_text() for file in folder.glob("*.log")}
+
+
+@pytest.mark.parametrize("kind", [one if one in QUICK else pytest.param(one, marks=pytest.mark.slow) for one in REFUSED])
+def test_refused(logs: dict[str, str], kind: str) -> None:
+    assert re.search(f"REFUSED .*{re.escape(REFUSED[kind])}.*hint: .*--restart", logs[kind], re.DOTALL), logs[kind]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SAID)
+def test_said(logs: dict[str, str], kind: str) -> None:
+    assert SAID[kind] in logs[kind]
+    assert "ENDED" in logs[kind]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SERVED)
+def test_served(place: Place, kind: str) -> None:
+    if kind == "arrays":
+        pytest.importorskip("sklearn")
+    run = steered_jobs.start(place, kind, epochs=3, workers=2)
+    assert run.wait() == 0, run.shown
+    here = steered_jobs.weights(place, kind, 2)
+    steered_jobs.assert_same(here, steered_jobs.alone(place, kind, epochs=3))
+    steered_jobs.assert_same(here, steered_jobs.under_torchrun(place, kind, epochs=3, processes=4), within=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", GOES_ALONG)
+def test_goes_along(place: Place, kind: str) -> None:
+    """To a replacement, and through a checkpoint. The first run is too long to end by itself."""
+    if kind == "arrays":
+        pytest.importorskip("sklearn")
+    job = f"{kind}2"
+    run = steered_jobs.start(place, kind, epochs=10_000, workers=2, pause=1.0)
+
+    def is_past(step: int) -> bool:
+        assert run.process.poll() is None, run.shown
+        return steered_jobs.committed(place, job) > step
+
+    steered_jobs.kill_first_once(place, job, lambda: is_past(20), "steps")
+    until(lambda: is_past(0) and "joined" in run.shown, "the replacement", steered_jobs.PATIENCE)
+    joined = steered_jobs.committed(place, job)
+    until(lambda: is_past(joined + 8), "its steps", steered_jobs.PATIENCE)
+    run.signal(signal.SIGINT)
+    assert run.wait() == 130, run.shown
+    epochs = steered_jobs.committed(place, job) // 6 + 3
+    again = steered_jobs.start(place, kind, epochs=epochs, workers=2, flags=("--resume",))
+    assert again.wait() == 0, again.shown
+    assert "from step" in again.shown
+    steered_jobs.assert_same(steered_jobs.weights(place, kind, 2), steered_jobs.alone(place, kind, epochs=epochs))
+
+
+@pytest.mark.slow
+def test_audits_find_what_the_source_does_not_show(place: Place) -> None:
+    run = steered_jobs.start(place, "behind_exec", epochs=1, workers=2)
+    assert run.wait() != 0, run.shown
+    assert "gradient" in run.shown
+
+
+@pytest.mark.slow
+def test_files_are_each_workers(place: Place) -> None:
+    steered_jobs.start(place, "files", epochs=10_000, workers=2, pause=1.0)
+    folder = place.folder / "files-2"
+    steered_jobs.kill_first_once(place, "files2", lambda: steered_jobs.committed(place, "files2") > 0, "a step")
+    until(lambda: len(list(folder.glob("began-*"))) == 2, "the replacement's folder", steered_jobs.PATIENCE)
+    assert sorted(one.name for one in folder.glob("rank-*")) == ["rank-0", "rank-1"]
+
+
+@pytest.mark.slow
+def test_each_nodes_first_worker_is_rank_0_at_the_top(place: Place) -> None:
+    flags = ("--job", "two", "--nnodes", "2", "--nproc-per-node", "1", str(SCRIPT), "files", "1", str(place.folder))
+    for run in [place.start("run", "--node", node, *flags) for node in "ab"]:
+        assert run.wait() == 0, run.shown
+    assert len(list(place.folder.glob("began-*"))) == 2
+
+
+def test_each_entry_of_the_page_names_a_test_that_exists() -> None:
+    here = Path(__file__).parent
+    tests = {name for file in here.glob("test_*.py") for name in re.findall(r"def (test_\w+)", file.read_text())}
+    for name, kinds in {"served": SERVED, "goes_along": GOES_ALONG, "refused": REFUSED, "said": SAID}.items():
+        tests |= {f"test_{name}[{kind}]" for kind in kinds if f"test_{name}" in tests}
+    page = (here.parents[2] / "docs" / "torchrun.md").read_text()
+    entries = page.partition("\n## What a wrong guess could be")[2].split("\n* ")[1:]
+    assert entries
+    for entry in entries:
+        named = set(re.findall(r"`(test_.*?)`", entry))
+        assert named, entry
+        assert named <= tests
