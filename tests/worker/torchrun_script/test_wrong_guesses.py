@@ -59,7 +59,9 @@ def logs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     return {file.stem: file.read_text() for file in folder.glob("*.log")}
 
 
-@pytest.mark.parametrize("kind", [one if one in QUICK else pytest.param(one, marks=pytest.mark.slow) for one in REFUSED])
+@pytest.mark.parametrize(
+    "kind", [one if one in QUICK else pytest.param(one, marks=pytest.mark.slow) for one in REFUSED]
+)
 def test_refused(logs: dict[str, str], kind: str) -> None:
     assert re.search(f"REFUSED .*{re.escape(REFUSED[kind])}.*hint: .*--restart", logs[kind], re.DOTALL), logs[kind]
 
@@ -105,7 +107,7 @@ def test_goes_along(place: Place, kind: str) -> None:
     epochs = steered_jobs.committed(place, job) // 6 + 3
     again = steered_jobs.start(place, kind, epochs=epochs, workers=2, flags=("--resume",))
     assert again.wait() == 0, again.shown
-    assert "from step" in again.shown
+    assert "it goes on from run" in again.shown
     steered_jobs.assert_same(steered_jobs.weights(place, kind, 2), steered_jobs.alone(place, kind, epochs=epochs))
 
 

@@ -20,7 +20,7 @@ _CUTS = re.compile(
     r"a?range|i?slice|narrow|shard|skip|select|split_\w+|load(txt|_from_disk)?|memmap|fromfile|read\w*|glob"
 )
 """Functions of libraries that give a part of the data when they are given a rank, or a file that is named by it."""
-_NO_DATA = re.compile(r"device|gpu|cuda|map_location|seed|rank|(^|_)(port|cores|cpus)$", re.IGNORECASE)
+_NO_DATA = re.compile(r"device|gpu|cuda|map_location|seed|^([a-z]+_)?ranks?$|(^|_)(port|cores|cpus)$", re.IGNORECASE)
 _OF_ALL = re.compile(r"len|\w*(gather|reduce|broadcast)\w*")
 _NUMBERS = frozenset({"int", "min", "max", "sum", "str", "format", "join", "Path", "open", "round", "ceil", "floor"})
 

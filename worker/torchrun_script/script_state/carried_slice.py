@@ -10,17 +10,18 @@ from __future__ import annotations
 import ast
 import contextlib
 import dataclasses
+import functools
 import inspect
 import re
 from collections.abc import Iterator, Sequence
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any
 
 import numpy as np
 import torch
 
 from reknit.worker.script import resolve_objects
-from reknit.worker.script.expression_flow import Live, container
+from reknit.worker.script.expression_flow import Live, any_of, container
 from reknit.worker.script.name_lookup import Key, Names, Scope
 from reknit.worker.script.program_slice import Flow, Slicer
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable
@@ -29,6 +30,7 @@ from reknit.worker.script.step_loop import Loop, Unread, is_at
 _FORM = re.compile(r"len|shape|size|numel|nelement|n?dim|dtype|device|new_(zeros|ones|empty|full)|\w+_like")
 """What tells of a batch's form, and nothing of its numbers."""
 _COLLECTIVE = re.compile(r"all_?(reduce|gather)\w*|reduce(_\w+)?|gather_\w+|broadcast(_object\w*)?")
+_text = functools.cache(ast.unparse)
 _RANDOM = re.compile(r"rand\w*|choice|uniform")
 _NOW_AND_THEN = re.compile(r"%|== 0|is None")
 """In a test: it holds in some rounds only, so the others read what was left."""
@@ -94,6 +96,8 @@ class CarriedSlice(Slicer):
         self._counts: dict[Key, int] = {}  # with the line
         self._met: set[str] | None = None  # where values come from, if only they are followed
         self._now_and_then = self._draws = False
+        self._reads: dict[int, Live | None] = {}  # by a module's id; None: it has effects
+        self._effects = 0
         self._live: Live = set()
         self._after: Live = set()
         for name in ast.walk(self._training.target) if isinstance(self._training, ast.For) else ():
@@ -183,7 +187,7 @@ class CarriedSlice(Slicer):
         match node:
             case ast.AugAssign(target=target):
                 self._count(target, scope)
-            case ast.Assign(targets=[target], value=ast.BinOp(left=left)) if ast.unparse(left) == ast.unparse(target):
+            case ast.Assign(targets=[target], value=ast.BinOp(left=left)) if _text(left) == _text(target):
                 self._count(target, scope)
         return super()._statement(node, live, scope, flow)
 
@@ -192,7 +196,7 @@ class CarriedSlice(Slicer):
             self._counts[key] = target.lineno
 
     def _choice(self, test: ast.expr, ways: Sequence[list[ast.stmt]], live: Live, scope: Scope, flow: Flow) -> bool:
-        text, before = ast.unparse(test), self._now_and_then
+        text, before = _text(test), self._now_and_then
         gives_up = re.search(r"is_?(nan|inf|finite)", text) is not None
         if self._met is not None or gives_up:
             test = ast.Constant(value=True)
@@ -224,6 +228,7 @@ class CarriedSlice(Slicer):
     def _note_change(self, key: Key | None, *, in_place: bool = False) -> None:  # noqa: ARG002 - the base's signature
         if key is not None:
             self._written.add(key)
+            self._effects += key in self.names.variables
             if any(code.co_name == "forward" for code, _, _ in self._active):
                 self._in_forward.add(key)
 
@@ -272,6 +277,7 @@ class CarriedSlice(Slicer):
         gathers = name == "gather" and _name(getattr(node.func, "value", node)) == "accelerator"
         if (gathers or _COLLECTIVE.fullmatch(name)) and (wanted or given & live):
             met.add("collective")
+            self._effects += 1
         if wanted and _RANDOM.fullmatch(name):
             met.add("random")
         if isinstance(node.func, ast.Attribute) and name == "clear":
@@ -280,9 +286,29 @@ class CarriedSlice(Slicer):
             return self._read(node.func.value, live, scope, wanted)
         return super()._read_call(node, live, scope, wanted)
 
+    def _call(
+        self, function: FunctionType, me: Any, node: ast.Call, live: Live, caller: Scope, *, wanted: bool
+    ) -> bool:
+        """A model is most of the source, and is come by many times: one that changes nothing is gone through once."""
+        if function.__name__ == "forward" and id(me) not in self._reads and self._met is None:
+            reads, effects, self._reads[id(me)] = set[Key](), self._effects, None
+            super()._call(function, me, node, reads, caller, wanted=True)
+            if effects == self._effects:
+                self._reads[id(me)] = {key for key in reads & self.names.variables.keys() if key[0] != id(caller.frame)}
+        known = self._reads.get(id(me)) if function.__name__ == "forward" else None
+        if known is None:
+            return super()._call(function, me, node, live, caller, wanted=wanted)
+        if wanted:
+            live |= known
+            self._fresh -= known
+        given = [*node.args, *(one.value for one in node.keywords)]
+        return any_of(self._read(part, live, caller, wanted) for part in given) or wanted
+
     def _trains(self, function: ast.expr, scope: Scope) -> bool:
-        if self._met is not None or not super()._trains(function, scope):
+        scales = _name(function) == "loss_scaler"  # timm's, which calls backward itself
+        if self._met is not None or not (scales or super()._trains(function, scope)):
             return False
+        self._effects += 1
         # `correct.mul_(100)` under `no_grad` is no parameter, only because nobody knows what it is
         of = getattr(function, "value", None)
         return not (
