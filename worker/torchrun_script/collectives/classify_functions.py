@@ -16,6 +16,7 @@ _MEETS = re.compile(
 )
 """torch.distributed's collectives, and what libraries call that use them: `metric.compute()`."""
 _TRAINS = re.compile(r"backward|zero_grad|\w*optimi[sz]er\w*|\w*scaler\w*")
+_SEEDS = re.compile(r"\w*seed\w*", re.IGNORECASE)
 _SETS_UP = re.compile(r"init_process_group|DistributedDataParallel|DDP")
 
 
@@ -41,6 +42,10 @@ class FunctionKinds:
     def trains(self, code: CodeType) -> bool:
         """True if it may train."""
         return self._any(_TRAINS, code)
+
+    def only_measures(self, code: CodeType) -> bool:
+        """True if it neither trains nor seeds: what is made of `seed + rank` has to be the same on all workers."""
+        return not self.trains(code) and not self._any(_SEEDS, code)
 
     def sets_up(self, code: CodeType) -> bool:
         """True if it joins the processes or wraps the model: it goes on to the end of the script, mostly."""

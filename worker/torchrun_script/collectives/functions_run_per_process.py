@@ -200,7 +200,7 @@ class CollectiveScope:
         """As `turn`; also before the first collective of a function that evaluates, once the model is made."""
         if self.turn is None and SteeredModel.made:
             for call in self._open:
-                if call.each is not None and (call.loaded or not self._kinds.trains(call.function.__code__)):
+                if call.each is not None and (call.loaded or self._kinds.only_measures(call.function.__code__)):
                     return call.each.turn
         return self.turn
 
