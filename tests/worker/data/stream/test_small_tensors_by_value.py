@@ -1,0 +1,24 @@
+"""What a loader process sends: small tensors by value, and nothing about them is changed by that."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+from torch.utils.data import DataLoader
+
+from reknit.worker.data.loader.prefetch import ProcessInit
+
+
+def batch_of(_items: object) -> list[torch.Tensor]:
+    tokens = torch.arange(12).reshape(3, 4)
+    return [tokens, tokens[:, 1:].T, tokens.bfloat16(), tokens > 3, torch.empty(0), torch.ones(1 << 16)]
+
+
+def test_values_strides_and_views_arrive_as_they_were() -> None:
+    init = ProcessInit(os.getpid(), [0], None)
+    [got] = DataLoader([0], num_workers=1, collate_fn=batch_of, worker_init_fn=init, multiprocessing_context="fork")
+    torch.testing.assert_close(got, batch_of(None), rtol=0, atol=0, check_stride=True)
+    assert (got[0].is_shared(), got[-1].is_shared()) == (False, True)
+    got[0].zero_()
+    assert not got[1].any()
