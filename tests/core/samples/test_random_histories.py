@@ -70,6 +70,13 @@ def test_what_is_forgotten_of_old_steps_changes_no_verdict(seed: int, recent: in
     assert read_with(recent, events)[0] == verify(events)
 
 
+def test_a_contradiction_at_the_end_of_joined_steps_names_the_record_that_told_it() -> None:
+    events = FAULTS["overlap with another owner"](random_history(1).events, 36)
+    assert events is not None
+    events = [*events, events[37]]
+    assert read_with(1, events)[0] == verify(events)
+
+
 def test_a_log_is_read_again_only_where_old_steps_are_told_again() -> None:
     events = calm()
     assert read_with(1, events) == (verify(events), 1)

@@ -205,7 +205,7 @@ class Line:
         first, end = max(old.first, new.first), min(old.end, new.end)
         a, b = old.part(first, end).chains, new.part(first, end).chains
         known = min(len(a), len(b))
-        if known < end - first:
+        if known < end - first or old.record != old.last_record:  # joined: which record told them is not known
             self.missed.add((first, end))
         pairs = zip(a[len(a) - known :], b[len(b) - known :], strict=True)
         return next((step for step, (x, y) in enumerate(pairs, end - known) if x != y), end)
