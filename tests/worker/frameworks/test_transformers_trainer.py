@@ -253,7 +253,7 @@ class Stream(torch.utils.data.IterableDataset[Any]):
     [
         ("a part of the loss", Trainer, Mixed, {}),
         ("on_substep_end", Trainer, Plain, {"parts": lambda: {"callbacks": [Substeps()]}}),
-        ("ended epoch 0", Trainer, Plain, {"parts": lambda: {"callbacks": [StopsEpoch()]}}),
+        ("ended epoch 1", Trainer, Plain, {"parts": lambda: {"callbacks": [StopsEpoch()]}}),
         ("loss.backward", ByHand, Plain, {}),
         ("auto_find_batch_size", Trainer, Plain, {"auto_find_batch_size": True}),
         ("IterableDataset", Trainer, Plain, {"data": Stream(), "max_steps": 2}),
