@@ -137,6 +137,10 @@ class Names:
             return found
         if name in scope.closure:
             return resolve_objects.contents(scope.closure[name])
+        if name not in scope.names and name in scope.aliases:  # in a loop at the script's top
+            scope.known[name] = UNKNOWN
+            scope.known[name] = self.value(scope.aliases[name], scope)
+            return scope.known[name]
         return scope.names.get(name, getattr(builtins, name, UNKNOWN))
 
     def attributes(self, node: ast.expr, name: ast.expr, scope: Scope) -> list[str]:
@@ -162,7 +166,7 @@ class Names:
         return Some(tuple(held.values())) if isinstance(held, dict) and held else UNKNOWN
 
 
-def aliases(source: resolve_objects.Function) -> dict[str, ast.expr]:
+def aliases(source: ast.AST) -> dict[str, ast.expr]:
     """Local names of a function that are only another name for something."""
     found: dict[str, list[ast.expr]] = {}
     for node in ast.walk(source):

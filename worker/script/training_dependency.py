@@ -13,6 +13,8 @@ import dataclasses
 from collections.abc import Sequence
 from types import FrameType
 
+import torch
+
 from reknit.core import log
 
 from . import resolve_objects
@@ -22,6 +24,7 @@ from .program_slice import Flow, Slicer
 from .step_loop import is_at
 
 _log = log.get("script")
+_IMMUTABLE = (int, float, str, torch.device)
 
 
 def depends_on(frame: FrameType | None) -> bool:
@@ -78,6 +81,7 @@ class _Later(Slicer):
             calls = [one for one in ast.walk(node) if isinstance(one, ast.Call)]
             given = [part for call in calls for part in (*call.args, *(k.value for k in call.keywords))]
             given += [part for one in given if isinstance(one, ast.List | ast.Tuple) for part in one.elts]
+            given = [one for one in given if not isinstance(self.names.value(one, scope), _IMMUTABLE)]
             if any(self.names.key(container(part), scope) in live for part in given):
                 return True
         match node:
@@ -89,6 +93,14 @@ class _Later(Slicer):
                     changed is not None and self.names.key(container(changed), scope) in live
                 )
                 return takes and any(isinstance(part, ast.Call) for part in ast.walk(call) if part is not call)
+            case ast.Assign(targets=targets, value=ast.Call() as call) if self._is_open(call, scope):
+                # `loss = train_one_epoch(…)` trains, but not by what it returns
+                return any(self._assign(target, set(live), scope) for target in targets)
             case ast.Expr():
                 return False
         return self._statement(node, set(live), scope, flow)
+
+    def _is_open(self, call: ast.Call, scope: Scope) -> bool:
+        """True if it calls a function that is being run, and so is past its arguments."""
+        called = {one.__code__ for one, _ in resolve_objects.functions(self.names.value(call.func, scope))}
+        return any(frame.f_code in called for frame in self._frames)

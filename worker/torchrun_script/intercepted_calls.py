@@ -239,7 +239,13 @@ class Driver:
     def _pull(self, here: DrawPlace, around: list[Around]) -> Round:
         self.loops.check()
         with self._ours:
-            found: Round = (self.steering or self._learning).pull(here, around)
+            here.asked = True
+            try:
+                found: Round = (self.steering or self._learning).pull(here, around)
+            finally:
+                here.asked = False
+            if here.expected and not self.comes() and not self.waits_to_begin():
+                here.check_taken_over()
         if found.seed is not None:
             here.show()
             seed_all(found.seed)

@@ -31,7 +31,7 @@ class Ranks:
 
     Attributes:
         turn: which process is run now, where this worker runs several (`each_rank`); else None.
-        process: likewise, also where others are yet to be run.
+        summand: what a rank counts in a sum.
         acted: the script has heard here that it is 0, since this was last set to False.
         changed: it has changed variables where it is.
         objects: that the first one has made before training, and this one has not.
@@ -44,7 +44,7 @@ class Ranks:
         self._acts = acts
         self.stood_in = False
         self.turn: Callable[[], int | None] = lambda: None
-        self.process: Callable[[], int | None] = lambda: None
+        self.summand: Callable[[], int] = lambda: 0
         self.acted = self.changed = self._acted_last = False
         self.objects: list[RankZeroObject] = []
         self.stands_up: Callable[[], None] = lambda: None
@@ -84,10 +84,16 @@ class Ranks:
         """What follows stands under a test for a rank, and changes variables."""
         self.changed = self.changed or (self.turn() is None and self._acts())
 
-    def stands_in(self) -> bool:
-        """Something under a test for a rank has failed: True if that is only since we are not rank 0 by right."""
+    def stands_in(self, made: str = "") -> bool:
+        """Something under a test for a rank has failed: True if that is only since we are not rank 0 by right.
+
+        Args:
+            made: the test is for this variable instead. A first worker that catches up uses its saver, too.
+        """
         turn = self.turn()
         stands_in = self.stood_in and self._acts() if turn is None else turn == 0
+        if made:
+            stands_in = self._has_objects and any(one.has_filled(made) for one in self.objects)
         if self.first or not stands_in:
             return False
         error = sys.exc_info()[1]
@@ -159,7 +165,7 @@ class Rank(int):
 
         `node * gpus + gpu` is a rank as well, on the first node: a 0 that may not be rank 0.
         """
-        total = other + (self._ranks.process() or 0)
+        total = other + self._ranks.summand()
         return total if other else Rank(total, self._ranks)
 
     __radd__ = __add__

@@ -19,7 +19,7 @@ from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_e
 from reknit.worker.process import packages_to_preload, script_misuse
 
 from . import torch_patches
-from .collectives import object_bytes, process_group
+from .collectives import object_bytes, process_group, stand_in_values
 from .collectives.call_identity import CallsInRing
 from .collectives.each_rank import Others
 from .collectives.functions_run_per_process import CollectiveScope
@@ -52,7 +52,7 @@ class Processes:
         self._calls: _Collectives | None = None
         self._process = os.getpid()
         self.scope = CollectiveScope()
-        self.ranks.turn, self.ranks.process = lambda: self.scope.turn, self.scope.process
+        self.ranks.turn, self.ranks.summand = lambda: self.scope.turn, self.scope.summand
         self.driver = Driver(torch.Tensor.backward, self._say, self.scope, self.ranks)
         self.loop, self.round, self.arrived = self.driver.loops.loop, self.driver.loops.round, self.driver.loops.arrived
         self.source, self.draw = self.driver.source, self.driver.draw
@@ -166,15 +166,19 @@ class _Started:
 
 
 class _Collectives(CallsInRing):
-    """See `collective_scope.Script`."""
+    """See `script_interface.Script`."""
 
     def __init__(self, processes: Processes, run: RingRun) -> None:
         super().__init__(run.session, size=processes.size, number=processes.ranks.number, zero=run.zero)
         self.size = processes.size
-        self._ranks = processes.ranks
+        self._ranks, self._driver = processes.ranks, processes.driver
         self.rank, self.in_step = processes.ranks.rank, processes.driver.in_step
         self.comes, self.waits_to_begin = processes.driver.comes, processes.driver.waits_to_begin
         self.computes, self.exchange_in_step = processes.driver.computes, processes.driver.exchange
+
+    def is_state(self, given: process_group.Given) -> bool:
+        """See `Script`."""
+        return self._driver.steering is not None and stand_in_values.is_state(given, self._session.tracked)
 
     def own(self, value: int, rank: int) -> int:
         """See `Script`."""

@@ -22,7 +22,7 @@ from reknit.core.errors import UsageError
 from reknit.core.events import Content
 from reknit.core.samples.sample_order import ENDLESS, Course, slot_seed
 from reknit.worker.data import content_digest
-from reknit.worker.data.batches import Batches, seed_all
+from reknit.worker.data.batches import Batches, random_numbers_kept, seed_all
 
 from .batches.recreate_batch_sources import Sources
 from .batches.script_loader_adapter import Slot
@@ -113,6 +113,8 @@ class DrawPlace:
     Attributes:
         source, draw: of the newest call.
         value: the batch that the script has made itself, before the first step.
+        asked: the script waits for a batch, so all that it draws from is as that batch needs it.
+        expected: the `probe` of a state that was taken over, until it is compared; else 0.
         pulls, first_for, endless: see `Feed`.
         epoch: a number that the run's seeds are made of; named as a sampler's, and so a part of the state.
     """
@@ -132,7 +134,8 @@ class DrawPlace:
         self.source: Any = None
         self.draw: Draw = lambda _: None
         self.value: Any = None
-        self.pulls = self.epoch = 0
+        self.pulls = self.epoch = self.expected = 0
+        self.asked = False
         self.first_for: frozenset[str] = frozenset()
         self._stands_for, self._sources = stands_for, sources
         self._number, self._size = number, size
@@ -218,6 +221,24 @@ class DrawPlace:
             raise UsageError(
                 f"the batches that {self.place} draws depend on something that changes in the run",
                 hint=f"each worker would draw from something else; {RESTART}",
+            )
+
+    def probe(self) -> int:
+        """Return a digest of what certain random numbers draw now, to go along with the state; 0: it is not known."""
+        if self._make is not None or not self.asked:
+            return 0
+        with random_numbers_kept():
+            return self.expected or _digest(self.batch(0, 0))
+
+    def check_taken_over(self) -> None:
+        """The script is where a state was taken. Raises UsageError: it draws from something else than it did there."""
+        expected, self.expected = self.expected, 0
+        if _digest(self.batch(0, 0)) != expected:
+            raise UsageError(
+                f"{self.place} draws other batches than when the run's state was taken: what it draws from has "
+                "changed, and does not go along",
+                hint="choose the data by the number of the step, in the function that draws; for other data begin a "
+                f"new run with --init-from; {RESTART}",
             )
 
     def is_far(self, rank: int, number: int) -> bool:

@@ -70,7 +70,7 @@ class Steering:
         )
         self._loose = LooseTensors(self._frame, self._carried)
         self._reads = iterator_state.reads_batch(self._loop, learned.source.chain, learned.given.values())
-        self._own = Travelling(self._place)
+        self._own = Travelling(self._place, learned.feed if isinstance(learned.feed, DrawPlace) else None)
         self._kept: script_variables.Kept | None = None
         self._pulled: Any = None
         self.unopened = False

@@ -83,6 +83,7 @@ def _models() -> None:
 def _loaders(driver: Driver) -> None:
     iterate = DataLoader.__iter__
 
+    @functools.wraps(iterate)
     def steered(loader: DataLoader[Any]) -> Any:
         return Feed(loader, driver.pull, iterate, driver.scope.reads)
 

@@ -46,6 +46,9 @@ class Script:
     def exchange_in_step(self, given: Given) -> dict[int, Given] | None:
         return None if self.loss is None else dict.fromkeys(range(SIZE), Given(given.call, (self.loss,), given.where))
 
+    def is_state(self, given: Given) -> bool:
+        return False
+
     def at_work(self) -> None: ...
 
     def others(self, name: str) -> Nobody:

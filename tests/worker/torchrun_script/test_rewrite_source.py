@@ -14,6 +14,8 @@ import pytest
 from reknit.worker.torchrun_script.loops.find_batch_creation import STEERING
 from reknit.worker.torchrun_script.loops.loop_steering import DRAW, Continue, Loop, Loops, Position
 from reknit.worker.torchrun_script.loops.rewrite_source import rewrite
+from reknit.worker.torchrun_script.ranks import Ranks
+from reknit.worker.torchrun_script.script_state.rank_zero_objects import RankZeroObject
 
 
 class Steering:
@@ -238,6 +240,23 @@ def test_what_a_stand_in_cannot_do_is_left_out(steering: Steering) -> None:
         run(steering, text)
     steering.acts = True
     assert run(steering, text)["done"]
+
+
+def test_a_stand_in_survives_a_saver_that_fails(steering: Any) -> None:
+    ranks = Ranks(first=False, number=1, acts=lambda: steering.acts)
+    steering.stands_in = ranks.stands_in
+    text = "if rank == 0:\n    saver = []\ndef save():\n    if saver is not None:\n        saver.pop()\n"
+    names = run(steering, text, rank=ranks.rank(), saver=None)
+    ranks.objects, steering.acts = [RankZeroObject(*steering.later[0])], True
+    ranks.stands_up = ranks.objects[0].take
+    ranks.settle()
+    assert names["saver"] == []
+    names["save"]()
+    steering.acts = False
+    ranks.settle()
+    names["saver"] = []  # its own
+    with pytest.raises(IndexError):
+        names["save"]()
 
 
 def test_an_average_that_process_0_keeps_is_kept_by_all(steering: Steering) -> None:

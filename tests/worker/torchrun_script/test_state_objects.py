@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
+from reknit.worker.torchrun_script.script_state import array_changes, written_pages
+from reknit.worker.torchrun_script.script_state.array_changes import FirstContents
 from reknit.worker.torchrun_script.script_state.state_objects import LooseTensors
 
+SIZE = (1 << 24) + 5
 Table = dict[str, torch.Tensor]
 
 
@@ -67,3 +73,60 @@ def test_what_was_made_without_autograd_is_taken_over() -> None:
     assert len(state) == 1
     loose.load_state_dict(state)
     assert table["a"].tolist() == [2.0] * 100
+
+
+@pytest.fixture
+def hashed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    sizes, digest = list[int](), array_changes._digest
+
+    def counted(array: Any) -> int:
+        sizes.append(array.nbytes)
+        return digest(array)
+
+    monkeypatch.setattr(array_changes, "_digest", counted)
+    return sizes
+
+
+@pytest.mark.parametrize("kernel_tells", [True, False])
+@pytest.mark.parametrize("place", [1, 5_000_001, SIZE - 2])
+def test_one_number_is_noticed(place: int, kernel_tells: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not kernel_tells:
+        monkeypatch.setattr(written_pages, "_PAGEMAP_SCAN", 0)
+    array = np.zeros(SIZE, np.uint8)
+    for view in (array, array[::-1], torch.from_numpy(array)[None]):
+        first = FirstContents(view)
+        assert not first.differ_from(view)
+        array[place] = 1
+        FirstContents(array)  # protects the same pages again
+        assert first.differ_from(view)
+        array[place] = 0
+        assert not first.differ_from(view)
+
+
+def test_what_is_read_into_it_is_noticed(tmp_path: Path) -> None:
+    array = np.zeros(SIZE, np.uint8)
+    first = FirstContents(array)
+    (tmp_path / "data").write_bytes(b"1")
+    with (tmp_path / "data").open("rb", buffering=0) as file:
+        assert file.readinto(array[70_001:].data) == 1
+    assert first.differ_from(array)
+
+
+def test_data_that_are_only_read_are_hashed_once(hashed: list[int]) -> None:
+    data = torch.ones(SIZE, dtype=torch.uint8)
+    if not written_pages.WrittenPages(*array_changes.addresses(data)).untouched():
+        pytest.skip("needs Linux 6.7 with userfaultfd")
+    first = FirstContents(data)
+    assert data.numpy().all()
+    assert not first.differ_from(data)
+    assert hashed.count(SIZE) == 1
+
+
+def test_a_read_only_file_is_never_hashed(hashed: list[int], tmp_path: Path) -> None:
+    for name in "ab":
+        with (tmp_path / name).open("wb") as file:
+            file.truncate(SIZE)
+    data, again, other = (np.asarray(np.memmap(tmp_path / name, mode="r")) for name in "aab")
+    first = FirstContents(data)
+    assert [first.differ_from(one) for one in (data, again, other)] == [False, False, True]
+    assert SIZE not in hashed

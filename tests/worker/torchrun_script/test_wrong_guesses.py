@@ -18,7 +18,8 @@ from support.launchers import Place
 SCRIPT = steered_jobs.KINDS.with_name("kinds_to_guess.py")
 SERVED = ["tokens_beside", "changed_in_place", "mapped", "prefetcher_with_tokens", "arrays", "alike_in_all"]
 SERVED += ["evaluates_and_cuts", "drawn_and_cut_inside", "optimizer_anew"]
-GOES_ALONG = ["arrays", "drawn_from_late_changes", "tokens_beside"]
+SERVED += ["tables_alike", "evaluates_beside_shard", "evaluates_and_seeds", "buffers_averaged"]
+GOES_ALONG = ["arrays", "drawn_from_late_changes", "tokens_beside", "sparse_changes", "buffers_averaged", "drawn"]
 REFUSED = {
     "running_mean": "mean is made of each process's own batches",
     "hidden_state": "hidden is made of each process's own batches",
@@ -36,8 +37,17 @@ REFUSED = {
     "cut_in_the_step": "cuts by the rank in a training step",
     "evaluates_shard": "evaluate() reads samples, which kinds_to_guess.py:",
     "evaluates_picked": "evaluate() reads samples, which kinds_to_guess.py:",
+    "table_as_argument": "table is made of each process's own batches",
+    "table_by_view": "table is made of each process's own batches",
+    "table_by_numpy": "table is made of each process's own batches",
+    "drawn_from_copy": "reads data, which kinds_indirect.py:",
+    "evaluates_copy": "evaluate() reads samples, which kinds_indirect.py:",
+    "evaluates_copy_in_call": "evaluate() reads samples, which kinds_indirect.py:",
+    "evaluates_copy_in_object": "evaluate() reads samples, which kinds_indirect.py:",
+    "buffers_measured_again": "values from the batches that were read at",
 }
 SAID = {
+    "table_out_of_sight": "table, which changes from step to step",
     "late_mean": "mean is made of each process's own batches",
     "rate_by_own_losses": "total is made of each process's own batches",
     "optimizer_anew": "no worker can join or be replaced",
@@ -53,9 +63,11 @@ def logs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     names = {one.name for one in request.session.items}
     kinds = [kind for kind in REFUSED | SAID if names & {f"test_refused[{kind}]", f"test_said[{kind}]"}]
     folder = tmp_path_factory.mktemp("guesses")
-    command = [sys.executable, str(SCRIPT.with_name("each_alone.py")), str(SCRIPT), str(folder), *kinds]
     env = os.environ | {"OMP_NUM_THREADS": "1", "WORLD_SIZE": "4", "REKNIT_HOME": str(folder)}
-    subprocess.run(command, check=True, env=env, cwd=folder)
+    for script in set(map(steered_jobs.script_of, kinds)):
+        command = [sys.executable, str(SCRIPT.with_name("each_alone.py")), str(script), str(folder)]
+        command += [kind for kind in kinds if steered_jobs.script_of(kind) == script]
+        subprocess.run(command, check=True, env=env, cwd=folder)
     return {file.stem: file.read_text() for file in folder.glob("*.log")}
 
 
@@ -109,6 +121,23 @@ def test_goes_along(place: Place, kind: str) -> None:
     assert again.wait() == 0, again.shown
     assert "it goes on from run" in again.shown
     steered_jobs.assert_same(steered_jobs.weights(place, kind, 2), steered_jobs.alone(place, kind, epochs=epochs))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("killed", [False, True])
+def test_draws_from_what_did_not_go_along_are_refused(place: Place, killed: bool) -> None:
+    """A sole worker, whom no audit checks."""
+    kind = "drawn_from_next_file"
+    run = steered_jobs.start(place, kind, epochs=1_000_000, workers=1)
+    until(lambda: steered_jobs.committed(place, f"{kind}1") > 1000, "steps", steered_jobs.PATIENCE)
+    if killed:
+        steered_jobs.kill_first_once(place, f"{kind}1", lambda: True, "nothing")
+    else:
+        run.signal(signal.SIGINT)
+        assert run.wait() == 130, run.shown
+        run = steered_jobs.start(place, kind, epochs=1_000_000, workers=1, flags=("--resume",))
+    assert run.wait() != 0
+    assert "draws other batches than when the run's state was taken" in run.shown
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ belong to its slot, so it does not matter in which process, nor whether it was f
 from __future__ import annotations
 
 import ctypes
+import inspect
 import itertools
 import os
 import signal
@@ -31,7 +32,7 @@ from .dataset_changes import marks
 _log = log.get("loader")
 _OFTEN = 5
 _BY_VALUE = 32 << 10  # bytes: half of a pipe
-_begin = DataLoader.__iter__
+_begin: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """As torch has it: the script's own loaders may be watched."""
 Key = tuple[int, int, int]
 """Epoch, step and slot."""

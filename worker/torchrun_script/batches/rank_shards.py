@@ -11,17 +11,19 @@ import dataclasses
 import dis
 import functools
 import inspect
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, FunctionType, GeneratorType
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from reknit.core.errors import UsageError
 from reknit.worker.script import resolve_objects
 from reknit.worker.torchrun_script.ranks import Rank
+
+from .shard_copies import OpenCall, copies, is_data
 
 _KEPT = 4
 """Values of one place: a function may cut the data for training, validation and test."""
@@ -33,7 +35,7 @@ _FEW = 64
 class _Shard:
     held: Callable[[], Any]  # the data; or a bound such as `rank * each`, or the object whose attribute that is
     bound: str  # its name, with a dot before it if it is an attribute
-    inside: frozenset[CodeType]  # functions that were being run
+    inside: tuple[OpenCall, ...]
 
 
 class RankShards:
@@ -44,8 +46,7 @@ class RankShards:
 
     def note(self, value: Any, place: str, ranks: tuple[str, ...], variable: str, frame: FrameType) -> bool:
         """The script has computed something in `frame`; True if it is a shard. See `find_rank_shards` for the rest."""
-        data = hasattr(type(value), "__len__") and not isinstance(value, str | dict | torch.nn.Module)
-        if not (type(value) in (int, slice) if variable else data and getattr(value, "ndim", 1) != 0):
+        if not (type(value) in (int, slice) if variable else is_data(value)):
             return False
         if not any(isinstance(_evaluated(one, frame), Rank) for one in ranks):  # that of a matrix, say
             return False
@@ -54,7 +55,7 @@ class RankShards:
         held: Callable[[], Any] = lambda: kept  # noqa: E731 - lists and numbers have no weak references
         with contextlib.suppress(TypeError):
             held = weakref.ref(kept)
-        inside = frozenset(one.f_code for one in resolve_objects.of_the_script(frame))
+        inside = tuple(map(OpenCall, resolve_objects.of_the_script(frame)))
         self._places.setdefault(place, collections.deque(maxlen=_KEPT)).append(_Shard(held, dot + name, inside))
         return True
 
@@ -64,10 +65,13 @@ class RankShards:
             return
         shards = [(place, one, one.held()) for place, many in self._places.items() for one in many]
         found = {(id(held), one.bound): place for place, one, held in reversed(shards) if held is not None}
-        for _, one, held in shards:
-            if function.__code__ in one.inside:
-                found.pop((id(held), one.bound), None)
         given = dict(zip(function.__code__.co_varnames, args, strict=False)) | kwargs
+        for place, one, held in shards:
+            if any(call.code is function.__code__ for call in one.inside):
+                found.pop((id(held), one.bound), None)
+            elif not one.bound:
+                for copy in copies(one.inside, sys._getframe(), function.__code__, given):  # noqa: SLF001 - in the script's
+                    found.setdefault((id(copy), ""), place)
         for holder, name, value in _reads(function, given) if found else ():
             keys = (id(value), ""), (id(value), name if holder is None else ""), (id(holder), f".{name}")
             if place := next((found[key] for key in keys if key in found), ""):

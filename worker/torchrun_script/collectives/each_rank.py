@@ -113,7 +113,7 @@ class EachRank:
         self.turn = me
         self._function, self._args, self._kwargs = function, args, kwargs
         self.name = getattr(function, "__qualname__", repr(function))
-        self._me, self._size = me, size
+        self.me, self._size = me, size
         self._memory = memory
         self._others: Others = Nobody()
         self._passed: list[Given] = []
@@ -130,7 +130,7 @@ class EachRank:
     @property
     def last(self) -> str:
         """Place of the caller's newest collective."""
-        return self._last[self._me]
+        return self._last[self.me]
 
     @property
     def alone(self) -> bool:
@@ -149,8 +149,13 @@ class EachRank:
         """
         self._others = others
         for number, given in enumerate(self._passed):
-            others.give(number, self._me, given)
-        self._met[self._me] = len(self._passed)
+            others.give(number, self.me, given)
+        self._met[self.me] = len(self._passed)
+
+    def rewind(self) -> None:
+        """The caller's process begins anew; it has given nothing yet that others need."""
+        self._memory.rewind()
+        self._met[self.me] = 0
 
     def exchange(self, given: Given, needs: frozenset[int]) -> dict[int, Given]:
         """See `Exchange.exchange`."""
@@ -161,12 +166,12 @@ class EachRank:
         number, self._last[rank] = self._met[rank], given.where
         self._met[rank] += 1
         self._others.give(number, rank, given)
-        if rank == self._me:
+        if rank == self.me:
             try:
                 while missing := self._missing(number, needs):
                     self._go_on(number, missing)
             finally:
-                self._let(self._me)
+                self._let(self.me)
         else:
             process = self._running[rank]
             process.needs = number, needs
@@ -195,8 +200,8 @@ class EachRank:
         while rank is not None and (process := self._running.get(rank)) is not None:
             if process.done:
                 raise UsageError(
-                    f"process {rank} has left {self.name}() without the collective for which process {self._me} waits "
-                    f"at {self._last[self._me]}; its last one was at {self._last[rank] or 'no place'}",
+                    f"process {rank} has left {self.name}() without the collective for which process {self.me} waits "
+                    f"at {self._last[self.me]}; its last one was at {self._last[rank] or 'no place'}",
                     hint="all processes must come to the same collectives: look for one under `if rank == …`",
                 )
             waits = self._missing(*process.needs)
@@ -272,7 +277,7 @@ class EachRank:
                 self._stop(process)
             process.thread.join()
         self._others.done()
-        self._let(self._me)
+        self._let(self.me)
         self._memory.leave()
         if undraw:
             self._memory.undraw()

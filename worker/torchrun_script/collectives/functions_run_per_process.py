@@ -11,70 +11,37 @@ others do not. One that trains in another mode (`run_epoch(model, optimizer=None
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import os
-import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
 from reknit.core.errors import UsageError
-from reknit.worker.process import script_misuse
-from reknit.worker.script import training_dependency
 from reknit.worker.torchrun_script.batches.rank_shards import RankShards
 from reknit.worker.torchrun_script.distributed_model import SteeredModel
 from reknit.worker.torchrun_script.loops.inline_evaluation import NAME
 
 from .classify_functions import FunctionKinds
-from .each_rank import EachRank, Ended, Others
+from .each_rank import EachRank, Ended
 from .mutable_object import watched
 from .process_group import Given, place_in_script
 from .process_memory import Memory
 from .reachable_objects import the_scripts
+from .script_interface import Script
+from .stand_in_values import for_a_log, is_for_a_log
 
 _IDLE = 2
 """Calls in which a function has read no batches, after which it seems to be a small one, called in each step."""
-_SMALL = 64
-"""Numbers that are taken for ones to be logged."""
-_OF_TRAINING = (
-    "of training a worker has some of the micro-batches only. Good for a log, but not exactly what torchrun shows"
-)
 _PLAIN = frozenset({int, bool})
 _A_FUNCTION = "put the evaluation, with its loop over the batches and its collectives, into a function of its own"
 
 
-class Script(Protocol):
-    """What must be known of the script."""
-
-    @property
-    def size(self) -> int:
-        """How many processes it believes in, V."""
-
-    def rank(self) -> int:
-        """Which of them it is."""
-
-    def me(self) -> int:
-        """Return which process it is in the call that begins: another one if two workers have the same number."""
-
-    def own(self, value: int, rank: int) -> int:
-        """Return a value as another process has it: a number that is known to be ours is that one's."""
-
-    def in_step(self) -> bool:
-        """True in a round of the training loop."""
-
-    def computes(self) -> bool:
-        """True in the first of those, before `loss.backward()` has told that it is one."""
-
-    def exchange_in_step(self, given: Given) -> dict[int, Given] | None:
-        """Return what all processes bring to a collective in such a round; None: it is not known any more."""
-
-    def at_work(self) -> None:
-        """It does something. Raises what ends it."""
-
-    def others(self, name: str) -> Others:
-        """Return what other workers' processes give in the next call of a function, or where no function is."""
+class _Again(BaseException):
+    """The call that was taken begins anew."""
 
 
 class _Call:
@@ -84,6 +51,23 @@ class _Call:
         self.function, self.args, self.kwargs = function, args, kwargs
         self.each: EachRank | None = None
         self.loaded = self.trained = self.checked = False
+        self.adds = False  # it has added something to its rank
+        self.taken_for: set[int] = set()  # ranks that it was told before it was known to be run for each
+        self.again = False
+
+    def run(self) -> Any:
+        """Call it; once more if it has to begin `again`, also if it has caught what told it so."""
+        try:
+            result = self.function(*self.args, **self.kwargs)
+            if not self.again:
+                return result
+        except _Again:
+            if not self.again:
+                raise
+        assert self.each is not None
+        self.taken_for.clear()
+        self.each.rewind()
+        return self.function(*self.args, **self.kwargs)
 
 
 class CollectiveScope:
@@ -96,6 +80,7 @@ class CollectiveScope:
         self._modules: dict[int, dict[str, Any]] = {}
         self._idle: dict[Any, int] = {}
         self._silent: set[Any] = set()  # functions that have read batches, or trained, and came to no collective
+        self._evaluates: set[Any] = set()  # functions that were seen to, though their names say otherwise
         self._open: list[_Call] = []
         self._in: EachRank | None = None  # the call that was taken
         self._stands_for: int | None = None
@@ -133,7 +118,7 @@ class CollectiveScope:
             call = _Call(function, args, kwargs)
             self._enter(call)
             try:
-                return function(*call.args, **call.kwargs)
+                return call.run()
             except Ended:
                 assert call.each is not None
                 assert call.each.error is not None
@@ -181,7 +166,7 @@ class CollectiveScope:
         for call in self._open:
             if call.each is not None:
                 call.each.end()
-            call.trained, call.each = True, None
+            call.trained, call.loaded, call.each = True, False, None  # what it has read was for the training
         self._watch.close()
 
     # ------------------------------------------------------------------------------------------------ the `Exchange`
@@ -193,14 +178,30 @@ class CollectiveScope:
 
     def rank(self) -> int:
         """See `Exchange`."""
+        process, rank = self.process(), self._script.rank()
+        if process is not None:
+            return self._script.own(rank, process)
+        for call in self._open:
+            call.taken_for.add(int(rank))
+        return rank
+
+    def summand(self) -> int:
+        """What the rank counts in a sum: 0, as for `seed + rank` at the top, unless the process is known."""
         process = self.process()
-        return self._script.rank() if process is None else self._script.own(self._script.rank(), process)
+        for call in self._open if SteeredModel.made else ():
+            call.adds = True
+            if process is None:
+                call.taken_for.add(0)
+        return process or 0
 
     def process(self) -> int | None:
         """As `turn`; also before the first collective of a function that evaluates, once the model is made."""
         if self.turn is None and SteeredModel.made:
             for call in self._open:
-                if call.each is not None and (call.loaded or self._kinds.only_measures(call.function.__code__)):
+                code = call.function.__code__
+                if call.each is not None and (
+                    call.loaded or code in self._evaluates or self._kinds.only_measures(code)
+                ):
                     return call.each.turn
         return self.turn
 
@@ -260,12 +261,23 @@ class CollectiveScope:
             if call.each is self._in and not call.checked:
                 call.checked = True
                 self.shards.check(f"{self._in.name}()", call.function, call.args, call.kwargs)
+        if given.wanted and given.call != "barrier":
+            self._check_rank(self._in)
         outside = self._begun and not any(call.loaded for call in self._open if call.each is self._in)
-        if outside and len(needs) == self.size:
-            _for_a_log(given.where, f"what {self._in.name}() sums up was not measured in it", key=self._in.name)
+        if outside and len(needs) == self.size and not self._script.is_state(given):
+            for_a_log(given.where, f"what {self._in.name}() sums up was not measured in it", key=self._in.name)
         return self._in.exchange(given, needs)
 
     # -------------------------------------------------------------------------------------------------------- inside
+
+    def _check_rank(self, each: EachRank) -> None:
+        """Raises _Again: the caller's process has computed what it gives with another one's rank."""
+        for call in self._open:
+            if call.each is each and each.turn == each.me and call.taken_for - {each.me}:
+                call.again = True
+                if self._begun and call.function.__code__ not in self._silent:
+                    self._evaluates.add(call.function.__code__)
+                raise _Again
 
     def _enter(self, call: _Call) -> None:
         self._open.append(call)
@@ -282,7 +294,7 @@ class CollectiveScope:
             self._silent.add(code)  # should it come to one yet, that is refused: to look at everything takes time
         try:
             if call.each is not None:
-                call.each.end(undraw=call.loaded and taken)
+                call.each.end(undraw=taken and (call.loaded or (call.adds and self._begun)))
         finally:
             if taken:
                 self._in = None
@@ -344,13 +356,13 @@ class CollectiveScope:
         found = self._script.exchange_in_step(given)
         if found is not None:
             return found
-        if not _is_for_a_log(given):
+        if not is_for_a_log(given):
             raise UsageError(
                 f"{given.where}: {given.call} in a training step, where a worker has some of the micro-batches only",
                 hint="only the loss can be had there; measure the rest in a function that goes through a loader of its "
                 "own, or start the script with `reknit run --restart`",
             )
-        _for_a_log(given.where, f"{given.call} after loss.backward()")
+        for_a_log(given.where, f"{given.call} after loss.backward()")
         return dict.fromkeys(range(self.size), given)
 
     def _without_function(self, given: Given, needs: frozenset[int]) -> dict[int, Given]:
@@ -364,9 +376,11 @@ class CollectiveScope:
             rank = others.to_run(0, missing)
             if rank is None:
                 others.wait()
-            elif self._begun and _is_for_a_log(given):
+            elif self._script.is_state(given):
+                others.give(0, rank, dataclasses.replace(given, wanted=True))
+            elif self._begun and is_for_a_log(given):
                 others.give(0, rank, given)
-                _for_a_log(given.where, given.call)
+                for_a_log(given.where, given.call)
             else:
                 raise UsageError(
                     f"{given.where}: {given.call} needs what other processes have, and there are none",
@@ -374,24 +388,3 @@ class CollectiveScope:
                 )
         others.done()
         return dict(others.known(0))
-
-
-@functools.cache
-def _for_a_log(where: str, what: str, key: str = "") -> None:
-    """Say once that a sum is not exactly what torchrun shows.
-
-    Raises:
-        UsageError: it is not only shown, the training goes by it.
-    """
-    if training_dependency.depends_on(sys._getframe()):  # noqa: SLF001 - the script's own frames are around this one
-        raise UsageError(
-            f"{where}: {what}, and the training goes by it later (a learning rate, an early end): {_OF_TRAINING}",
-            hint="let it go by a loss that a function measures with a loader of its own, or start the script with "
-            "`reknit run --restart`",
-        )
-    script_misuse.tell(f"sums up {key or where}", f"{where}: {what}: {_OF_TRAINING}")
-
-
-def _is_for_a_log(given: Given) -> bool:
-    """True for a sum of a few numbers."""
-    return given.call.startswith(("all_reduce(", "reduce(")) and sum(one.numel() for one in given.tensors) <= _SMALL

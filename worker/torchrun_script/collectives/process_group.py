@@ -17,11 +17,12 @@ import torch
 import torch.distributed as dist
 
 from reknit.core.errors import UsageError
+from reknit.worker.script import value_snapshot
 
 from . import object_bytes
 
 Tensors = Sequence[torch.Tensor]
-_WITHOUT_US = (os.path.dirname(torch.__file__), os.path.dirname(__file__))  # noqa: PTH120 - compared with file names
+_WITHOUT_US = (os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__)))  # noqa: PTH120 - as text
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,12 +34,14 @@ class Given:
         tensors: copies; nobody changes them.
         wanted: others need them.
         where: place in the script, `file:line`.
+        places: of the script's own tensors in this worker's memory (`value_snapshot.place`).
     """
 
     call: str
     tensors: tuple[torch.Tensor, ...]
     where: str
     wanted: bool = True
+    places: tuple[int, ...] = ()
 
 
 class Exchange(Protocol):
@@ -122,10 +125,11 @@ class Processes(_Group):  # type: ignore[misc]
         return "reknit"
 
     def _ask(
-        self, call: str, tensors: Iterable[torch.Tensor], needs: frozenset[int] | None = None, *, wanted: bool = True
+        self, call: str, tensors: Tensors, needs: frozenset[int] | None = None, *, wanted: bool = True
     ) -> list[Given]:
         """Return what all have given, by rank; those that were not needed may be missing, then it is empty."""
-        given = Given(call, tuple(one.detach().clone() for one in tensors), place_in_script(), wanted)
+        places = tuple(map(value_snapshot.place, tensors))
+        given = Given(call, tuple(one.detach().clone() for one in tensors), place_in_script(), wanted, places)
         found = self._exchange.exchange(given, self._all if needs is None else needs)
         nothing = Given(call, (), "")
         return [found.get(rank, nothing) for rank in range(self._exchange.size)]

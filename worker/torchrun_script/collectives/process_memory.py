@@ -69,6 +69,13 @@ class Memory:
             self._cells[place].put(theirs.get(place, self._first[place]))
         self._here = rank
 
+    def rewind(self) -> None:
+        """The process that runs has what it began with."""
+        began = self._beginnings.get(self._here, {})
+        for place, cell in enumerate(self._cells):
+            if cell.take() is not (kept := began.get(place, self._first[place])):
+                cell.put(kept)
+
     def leave(self) -> None:
         """The call is over: where our own number stood there is what was there before."""
         for place, there in self._beginnings.get(self._here, {}).items():

@@ -57,7 +57,9 @@ class _Marker(ast.NodeTransformer):
         return node
 
     def visit_Return(self, node: ast.Return) -> ast.AST:
-        if node.value is not None and not isinstance(node.value, ast.Tuple):
+        if isinstance(node.value, ast.Tuple):
+            node.value.elts = [self._marked(one, self._cut(one)) for one in node.value.elts]
+        elif node.value is not None:
             node.value = self._marked(node.value, self._shard(node.value))
         return self.generic_visit(node)
 

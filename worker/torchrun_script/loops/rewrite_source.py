@@ -108,6 +108,7 @@ class _Rewriter(ast.NodeTransformer):
         self._scope: ast.AST | None = None  # None: the module
         self._loops_around = 0
         self._taken: set[str] = set()
+        self._zeros: set[str] = set()  # variables that process 0 alone may have made
         self.loops: list[LoopPlace] = []
 
     # ------------------------------------------------------------------------------------------------- functions
@@ -209,8 +210,11 @@ class _Rewriter(ast.NodeTransformer):
         self.generic_visit(node)
         later = self._later(node) if asks else []
         changes = asks and _changes(node.body)
-        if asks and _calls(node.body):
-            handler = ast.ExceptHandler(ast.Name("Exception", ast.Load()), None, [_unless("stands_in")])
+        self._zeros |= _names_made(node.body) if later else set()
+        made = ast.unparse(node.test).removesuffix(" is not None")  # `if saver is not None:`
+        if (asks or made in self._zeros) and _calls(node.body):
+            names = [] if asks else [ast.Constant(made)]
+            handler = ast.ExceptHandler(ast.Name("Exception", ast.Load()), None, [_unless("stands_in", *names)])
             node.body = [_placed(ast.Try(node.body, [handler], [], []), node)]
         if changes:
             node.body.insert(0, ast.copy_location(ast.Expr(_call("changes")), node))

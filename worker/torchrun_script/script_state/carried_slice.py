@@ -22,16 +22,21 @@ import torch
 
 from reknit.worker.script import resolve_objects
 from reknit.worker.script.expression_flow import Live, any_of, container
-from reknit.worker.script.name_lookup import Key, Names, Scope
+from reknit.worker.script.name_lookup import Key, Scope, aliases
 from reknit.worker.script.program_slice import Flow, Slicer
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable
 from reknit.worker.script.step_loop import Loop, Unread, is_at
+
+from .table_aliases import Tables, is_array, written_by
 
 _FORM = re.compile(r"len|shape|size|numel|nelement|n?dim|dtype|device|new_(zeros|ones|empty|full)|\w+_like")
 """What tells of a batch's form, and nothing of its numbers."""
 _COLLECTIVE = re.compile(r"all_?(reduce|gather)\w*|reduce(_\w+)?|gather_\w+|broadcast(_object\w*)?")
 _text = functools.cache(ast.unparse)
+_REPLACES = frozenset({"copy_", "fill_", "zero_", "normal_", "uniform_", "random_", "fill", "clear", "copyto"})
 _RANDOM = re.compile(r"rand\w*|choice|uniform")
+_TABLE = 64 << 20
+"""Bytes up to which an array is watched in the first steps though the source does not change it."""
 _NOW_AND_THEN = re.compile(r"%|== 0|is None")
 """In a test: it holds in some rounds only, so the others read what was left."""
 
@@ -59,21 +64,7 @@ class Suspect:
     of_batch: bool = False  # it is computed from a batch's numbers
     lags: bool = False  # a generator counts it behind its `yield`: in a round that is repeated, but not in the first
     later: bool = False  # it steers only what follows the loop
-
-
-class _Items(Names):
-    """`state["step"]` is a variable of its own: it is none of `state["loss"]`'s business."""
-
-    def key(self, node: ast.expr, scope: Scope) -> Key | None:
-        match node:
-            case ast.Subscript(value=table, slice=ast.Constant(value=str() as name)):
-                held = self.value(table, scope)
-                return self._variable(held, name, ast.unparse(node)) if isinstance(held, dict) else None
-        return super().key(node, scope)
-
-    def value(self, node: ast.expr, scope: Scope) -> Any:
-        key = self.key(node, scope) if isinstance(node, ast.Subscript) else None
-        return super().value(node, scope) if key is None else self.variables[key].get()
+    unseen: bool = False  # an array that nothing in the source changes
 
 
 class CarriedSlice(Slicer):
@@ -85,9 +76,10 @@ class CarriedSlice(Slicer):
     def __init__(self, frame: FrameType, line: int, source: Source) -> None:
         frames = list(resolve_objects.of_the_script(frame))[::-1]
         super().__init__(frames[0], {}, frames[1:])
-        self.names = _Items(frames, {})
+        self.names: Tables = Tables(frames, {})
         self._frame, self._source, self._scope = frame, source, _scope(frame)
         self._training = next(one for one in _loops(frame, line) if one.lineno == line)
+        self._scope.aliases = aliases(self._training)  # the round has not come to all of them yet
         self._fresh: Live = set()  # given a value before they are read
         self._batch: Live = set()
         self._feeds: Live = set()
@@ -118,6 +110,9 @@ class CarriedSlice(Slicer):
         for frame, line in self._source.chain:
             yield from self._of_iterator(frame, line)
         written = set(self._written)
+        for one in self._found(self._carried(self._live) - written):
+            if is_array(held := one.get()) and held.nbytes <= _TABLE:
+                yield Suspect(one, unseen=True)
         for frame in self._frames:
             self._visits = 0
             with contextlib.suppress(Unread):  # too large: what is known of the loop itself holds all the same
@@ -185,8 +180,11 @@ class CarriedSlice(Slicer):
 
     def _statement(self, node: ast.stmt, live: Live, scope: Scope, flow: Flow) -> bool:
         match node:
-            case ast.AugAssign(target=target):
+            case ast.AugAssign(target=target, value=value):
                 self._count(target, scope)
+                if not isinstance(target, ast.Subscript) and self._changes(self.names.others(target, live, scope)):
+                    super()._statement(node, live, scope, flow)
+                    return self._read(value, live, scope, wanted=True) or True
             case ast.Assign(targets=[target], value=ast.BinOp(left=left)) if _text(left) == _text(target):
                 self._count(target, scope)
         return super()._statement(node, live, scope, flow)
@@ -232,6 +230,12 @@ class CarriedSlice(Slicer):
             if any(code.co_name == "forward" for code, _, _ in self._active):
                 self._in_forward.add(key)
 
+    def _changes(self, keys: Live) -> bool:
+        """These are changed under another name; False if there are none."""
+        for key in keys:
+            self._note_change(key)
+        return bool(keys)
+
     def _assign(self, target: ast.expr, live: Live, scope: Scope) -> bool:
         own = self.names.key(target, scope)
         key = own or self.names.key(container(target), scope)
@@ -243,10 +247,13 @@ class CarriedSlice(Slicer):
         else:
             hit = key in live
             hit = (super()._assign(target, live, scope) and (self._met is None or key is None)) or hit
+        others = self.names.others(target, live, scope) if own is None and isinstance(target, ast.Subscript) else set()
+        if isinstance(target, ast.Subscript) and self._changes(others):
+            hit = self._read(target.slice, live, scope, wanted=True) or True
         if key is not None:
             array = isinstance(self.names.value(container(target), scope), np.ndarray | torch.Tensor)
             if not self._now_and_then and (own is not None or not array or ":" in ast.unparse(target)):
-                self._fresh.add(key)
+                self._fresh |= {key, *others}
             if self._asks(target, scope):
                 self._batch.add(key)
         return hit
@@ -280,6 +287,14 @@ class CarriedSlice(Slicer):
             self._effects += 1
         if wanted and _RANDOM.fullmatch(name):
             met.add("random")
+        if (table := written_by(node)) is not None:
+            keys, method = self.names.others(table, live, scope), table is getattr(node.func, "value", None)
+            keys |= set() if method else {key for key in live if key == self.names.key(container(table), scope)}
+            if self._changes(keys):
+                anew = name in _REPLACES or any(one.arg == "out" for one in node.keywords)
+                self._fresh |= keys if anew and not self._now_and_then else set()
+                parts = [one for one in (*node.args, *(k.value for k in node.keywords)) if one is not table]
+                return any_of(self._read(one, live, scope, wanted=True) for one in parts) or True
         if isinstance(node.func, ast.Attribute) and name == "clear":
             return self._assign(node.func.value, live, scope)
         if isinstance(node.func, ast.Attribute) and name.endswith("_as"):

@@ -10,14 +10,12 @@ from __future__ import annotations
 import copy
 import dataclasses
 import sys
-import weakref
 from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
 import numpy as np
 import torch
-import xxhash
 
 from reknit.core import log
 from reknit.worker.process import script_misuse
@@ -26,13 +24,14 @@ from reknit.worker.script.expression_flow import TRAINERS
 from reknit.worker.script.resolve_objects import Variable
 from reknit.worker.torchrun_script.loops.loop_steering import Around
 
+from . import array_changes
+from .array_changes import FirstContents
 from .carried_slice import CarriedSlice, Source, Suspect
+from .table_aliases import is_array
 
 _log = log.get("script")
 _EVERY = 100
 """Later in a run, the first few of so many steps are looked at, and only what is made of batches."""
-_MOST = 1 << 24
-"""Numbers of an array that are looked at."""
 _NO_VALUES = sys.stdlib_module_names | {"torch", "numpy", "accelerate", "reknit", "tqdm"}
 _RESTART = "or start the script with `reknit run --restart`"
 
@@ -60,20 +59,19 @@ class CarriedValues:
         self.watched: list[_Watched] = []
         self._iterators: tuple[Variable, ...] = ()
         self._variables: dict[str, Variable] = {}
+        self._arrays: dict[str, FirstContents] = {}
         self._step = -1
         try:
             found = CarriedSlice(at.frame, at.place.first, source)
             for one in found.suspects():
-                if size > 1 or not one.of_batch:
-                    self.watched.append(_Watched(one, _mark(one.variable.get())))
+                if size > 1 or not (one.of_batch or one.unseen):
+                    self.watched.append(_Watched(one, self._note(one.variable.path, one.variable.get())))
             self._iterators = found.iterators()
             self._variables = {one.path: one for one in _opened(found.steering_variables(draws=draws))}
         except Exception as error:  # noqa: BLE001 - scripts hold anything; nobody's training ends because it is odd
             _log.debug("the script was not looked through", exc_info=error)
             script_misuse.tell("unread", "what the loop keeps from step to step was not found out: audits alone see it")
-        values = self._values()
-        self._first = {path: _mark(value) for path, value in values.items()}
-        self._arrays = {path: weakref.ref(value) for path, value in values.items() if _is_array(value)}
+        self._first = {path: self._note(path, value) for path, value in self._values().items()}
 
     def first_step(self, step: int) -> None:
         """This worker begins here. Raises UsageError: the training goes by an iterator, which cannot travel."""
@@ -85,7 +83,7 @@ class CarriedValues:
     def slot_ends(self) -> None:
         """The last gradient of a slot is there."""
         for one in self.watched if self._step >= 0 else ():
-            one.slots.add(_mark(self._here(one.suspect.variable).get()))
+            one.slots.add(self._mark(one.suspect.variable.path, self._here(one.suspect.variable).get()))
 
     def step_begins(self, frame: FrameType, step: int, *, begins_epoch: bool) -> None:
         """The step before is over. Raises UsageError: in the first ones, if it has left what processes differ in."""
@@ -95,7 +93,7 @@ class CarriedValues:
             self.watched = [one for one in self.watched if one.suspect.of_batch]
         for one in list(self.watched) if self._step >= 0 else ():
             value = self._here(one.suspect.variable).get()
-            mark, number = _mark(value), _number(value)
+            mark, number = self._mark(one.suspect.variable.path, value), _number(value)
             if follows and mark is not None and mark != one.mark:
                 # Behind the gradient one slot is seen only. But a count of tokens that grows evenly is everybody's.
                 one.moves += not begins_epoch
@@ -104,7 +102,7 @@ class CarriedValues:
                 elif one.number is not None and not begins_epoch:
                     one.changes.add(f"{number - one.number:.5g}")
                 uneven = one.suspect.of_batch and len(one.changes) > 1
-                if len(one.slots) > 1 or uneven or (one.suspect.lags and one.moves > 1):
+                if len(one.slots) > 1 or uneven or ((one.suspect.lags or one.suspect.unseen) and one.moves > 1):
                     self.watched.remove(one)
                     _refuse(one.suspect, step)
             one.mark, one.number, one.slots = mark, number, set()
@@ -114,12 +112,13 @@ class CarriedValues:
         state: dict[str, Any] = {}
         paths: dict[int, str] = {}
         for path, value in self._values().items():
-            if (mark := _mark(value)) is None or mark == self._first.get(path):
+            if not self._has_changed(path, value):
                 continue
-            if _is_array(value) and paths.setdefault(id(value), path) != path:
+            if is_array(value) and paths.setdefault(id(value), path) != path:
                 state[path] = ["as", paths[id(value)]]
             else:
-                state[path] = ["in place" if path in self._arrays and self._arrays[path]() is value else "anew", value]
+                same = path in self._arrays and self._arrays[path].array() is value
+                state[path] = ["in place" if same else "anew", value]
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -132,12 +131,31 @@ class CarriedValues:
             here = one.get()
             if how == "as":
                 one.set(self._here(self._variables[value]).get())
-            elif how == "in place" and _is_array(here) and here.shape == value.shape:
+            elif how == "in place" and is_array(here) and here.shape == value.shape:
                 here[...] = value
             elif isinstance(value, torch.Tensor):
                 one.set(value.to(here.device if isinstance(here, torch.Tensor) else value.device, copy=True))
             else:
                 one.set(copy.copy(value))
+
+    def _note(self, path: str, value: Any) -> object:
+        """Return the mark of what a variable holds at first."""
+        if not is_array(value):
+            return self._mark(path, value)
+        if path not in self._arrays:
+            self._arrays[path] = FirstContents(value)
+        return self._arrays[path].first
+
+    def _mark(self, path: str, value: Any) -> object:
+        """See `value_snapshot.mark`; of arrays of any size."""
+        if is_array(value):
+            return self._arrays[path].mark(value) if path in self._arrays else array_changes.mark(value)
+        return None if isinstance(value, torch.Tensor | np.ndarray) else value_snapshot.mark(value)
+
+    def _has_changed(self, path: str, value: Any) -> bool:
+        if is_array(value):
+            return path not in self._first or path not in self._arrays or self._arrays[path].differ_from(value)
+        return self._mark(path, value) not in (None, self._first.get(path))
 
     def _values(self) -> dict[str, Any]:
         """Of those that go along in no other way."""
@@ -148,7 +166,7 @@ class CarriedValues:
             if isinstance(value, torch.Tensor):
                 goes = hidden or (isinstance(holder, FrameType | dict) and value.numel() > 64)
             else:
-                goes = _is_array(value) or (hidden and isinstance(value, int | float) and one.name != "training")
+                goes = is_array(value) or (hidden and isinstance(value, int | float) and one.name != "training")
             if goes or (isinstance(value, np.number) and value.dtype != np.float64):
                 found[path] = value
         return found
@@ -163,6 +181,10 @@ class CarriedValues:
 
 def _refuse(suspect: Suspect, step: int) -> None:
     path = suspect.variable.path
+    if suspect.unseen:
+        text = f"the training goes by {path}, which changes from step to step, and the source does not show by what"
+        script_misuse.tell(path, f"{text}. It must be the same in all processes: see to that, {_RESTART}")
+        return
     if suspect.of_batch:
         text = f"{path} is made of each process's own batches, and a worker has one for all that it stands for"
         hint = f"make it of what all processes have (all_reduce before loss.backward()), {_RESTART}"
@@ -189,25 +211,6 @@ def _is_a_librarys(one: Any) -> bool:
     return not known and resolve_objects.is_a_librarys(type(one))
 
 
-def _is_array(value: Any) -> bool:
-    if type(value) is torch.Tensor:
-        return value.layout == torch.strided and not value.requires_grad and not value.is_meta
-    return type(value) is np.ndarray and value.dtype.kind in "biuf"
-
-
-def _mark(value: Any) -> object:
-    """See `value_snapshot.mark`; of arrays of any size."""
-    if not isinstance(value, torch.Tensor | np.ndarray):
-        return value_snapshot.mark(value)
-    if not _is_array(value):
-        return None
-    flat: Any = value.reshape(-1)
-    some = flat[:: 1 + len(flat) // _MOST]
-    if isinstance(some, torch.Tensor):
-        some = some.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy()
-    return xxhash.xxh3_64_intdigest(np.ascontiguousarray(some).data)
-
-
 def _number(value: Any) -> float | None:
-    single = isinstance(value, int | float | np.number) or (_is_array(value) and set(value.shape) <= {1})
-    return float(value.item() if _is_array(value) else value) if single else None
+    single = isinstance(value, int | float | np.number) or (is_array(value) and set(value.shape) <= {1})
+    return float(value.item() if is_array(value) else value) if single else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import Any, Protocol
 
 from reknit.core import msgpack_codec
 from reknit.core.errors import UsageError
@@ -28,6 +28,7 @@ class ScriptPlace:
         begun: the values are those after the loop has drawn its item; else those when it asks the loader for it.
         since: step with which the loop over the batches began, which may last for several epochs; -1: it begins anew.
         cycles: see `FastForward`.
+        probe: see `DrawPlace.probe`.
     """
 
     loops: tuple[Position, ...]
@@ -36,12 +37,13 @@ class ScriptPlace:
     begun: bool = False
     since: int = -1
     cycles: bool = False
+    probe: int = 0
 
 
 def pack(place: ScriptPlace) -> bytes:
     """Bytes for the way."""
     loops = [[one.loop, one.count, one.value, one.done] for one in place.loops]
-    iterator = [place.begun, place.since, place.cycles]
+    iterator = [place.begun, place.since, place.cycles, place.probe]
     return msgpack_codec.pack({"loops": loops, "variables": place.variables, "zero": place.zero, "iterator": iterator})
 
 
@@ -82,19 +84,29 @@ def seek(
     return None, {}
 
 
+class Draws(Protocol):
+    """See `DrawPlace`."""
+
+    expected: int
+
+    def probe(self) -> int:
+        """See there."""
+
+
 class Travelling(OwnVariables):
     """Does for a steered script what `OwnVariables` does for one that goes through the ring's steps itself.
 
     Args:
         now: gives the place.
+        draws: where the script makes its batches itself, if it does.
 
     Attributes:
         coming: where the script has to go on, since another worker's state, or a checkpoint's, was taken over.
     """
 
-    def __init__(self, now: Callable[[], ScriptPlace]) -> None:
+    def __init__(self, now: Callable[[], ScriptPlace], draws: Draws | None = None) -> None:
         super().__init__({}, dict)
-        self._now = now
+        self._now, self._draws = now, draws
         self.coming: ScriptPlace | None = None
 
     def begin(self, frame: FrameType | None) -> None:
@@ -128,15 +140,17 @@ class Travelling(OwnVariables):
 
     def export(self) -> bytes:
         """For a worker that begins in this step."""
-        return pack(self._now())
+        return pack(dataclasses.replace(self._now(), probe=self._draws.probe() if self._draws else 0))
 
     def export_before(self) -> bytes:
         """For a checkpoint."""
-        return pack(self._now())
+        return self.export()
 
     def expect(self, data: bytes) -> None:
         """A state has come from another worker."""
         self.coming = unpack(data) if data else None
+        if self._draws is not None:
+            self._draws.expected = self.coming.probe if self.coming else 0
 
     def restore(self, data: bytes) -> None:
         """A state was read from a checkpoint."""

@@ -12,16 +12,14 @@ from types import FrameType
 from typing import Any
 
 import torch
-import xxhash
 
 from reknit.worker.script import value_snapshot
 
 from . import script_variables
+from .array_changes import FirstContents
 from .carried_values import CarriedValues
 
 _NO_NAME = re.compile(r"\W+")
-_SPOTS = 64
-"""Numbers of a tensor that tell whether it was changed: torch does not count what is written through `.data`."""
 
 
 class Made:
@@ -94,30 +92,18 @@ class _Seen:
     """A tensor as it was; it is not kept alive, and one that takes its place in memory is another one."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
-        self._tensor, self._version, self._numbers = weakref.ref(tensor), value_snapshot.version(tensor), _some(tensor)
-        self._all = _digest(tensor)
+        self._tensor, self._version = weakref.ref(tensor), value_snapshot.version(tensor)
+        self._first = FirstContents(tensor) if _is_dense(tensor) else None
 
     def has_changed(self, tensor: torch.Tensor) -> bool:
-        """True if it holds something else, as far as that can be seen: data may have been read again."""
-        if self._tensor() is tensor and value_snapshot.version(tensor) == self._version:
-            return not torch.equal(self._numbers, _some(tensor))
-        return not self._all or _digest(tensor) != self._all
+        """True if it holds something else: data may have been read again."""
+        if self._first is not None and _is_dense(tensor):
+            return self._first.differ_from(tensor)
+        return self._tensor() is not tensor or value_snapshot.version(tensor) != self._version
 
 
-def _digest(tensor: torch.Tensor) -> int:
-    """Of all that a tensor holds, 0 if it is not in the processor's memory."""
-    if tensor.layout != torch.strided or tensor.device.type != "cpu" or not tensor.is_contiguous():
-        return 0
-    numbers: Any = tensor.detach().reshape(-1).view(torch.uint8).numpy()
-    return hash((tensor.shape, tensor.dtype, xxhash.xxh3_64_intdigest(numbers))) or 1
-
-
-def _some(tensor: torch.Tensor) -> torch.Tensor:
-    """Bits of some of a tensor's numbers, from all over it."""
-    if tensor.layout != torch.strided or tensor.is_meta:
-        return torch.empty(0, device="cpu")
-    some = tensor.detach().reshape(-1)[:: max(1, tensor.numel() // _SPOTS)]
-    return some.clone(memory_format=torch.contiguous_format).view(torch.uint8)
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return tensor.layout == torch.strided and not tensor.is_meta
 
 
 def name_all(models: list[Any], made: list[Any], found: list[tuple[str, torch.nn.Module]]) -> dict[str, Any]:
