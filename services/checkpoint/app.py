@@ -30,7 +30,9 @@ _folder = cache(folder_at)  # one connection to each object store
 def main() -> None:
     """Run the service until SIGTERM."""
     about = "asks for checkpoints, completes them on disk and deletes old ones"
-    service = Service(name=NAME, about=about, initial=View, decide=decide, act=act, pulses=True, span="assemble")
+    service = Service(
+        name=NAME, about=about, initial=View, decide=decide, act=act, tick=0.25, pulses=True, span="assemble"
+    )
     run_process(NAME, run_service(service))
 
 

@@ -79,7 +79,9 @@ def decide(view: View, told: Told) -> Decision[View]:
     """Take in one input; while the log is replayed nothing is asked for."""
     event = told.event
     if isinstance(event, WorkerPulse):
-        return Decision(hear(view, event))  # the next tick looks at it
+        heard = hear(view, event)
+        by_steps = heard is not view and view.spec is not None and view.spec.checkpoint_every_steps > 0
+        return Decision(heard, wake=0.0 if by_steps else None)
     if isinstance(event, Event):
         view = see(view, event, told.now, told.trace)
         if told.seq // STRIDE * STRIDE > view.log_from:

@@ -13,6 +13,7 @@ import uvicorn
 from starlette.applications import Starlette
 
 from reknit.core import log
+from reknit.core.bus import timer_coalescing
 from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import family_of, loopback
 from reknit.core.errors import UsageError
@@ -32,6 +33,11 @@ class _Server(uvicorn.Server):
     def capture_signals(self) -> Iterator[None]:
         """Capture none."""
         yield
+
+    async def main_loop(self) -> None:
+        """Wake up when the service does anyway; 0: renew the `Date` header."""
+        while not await self.on_tick(0):
+            await timer_coalescing.sleep_to_multiple(0.25)
 
 
 @contextlib.asynccontextmanager

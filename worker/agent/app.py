@@ -13,6 +13,7 @@ from typing import Any
 import psutil
 
 from reknit.core.background_tasks import Tasks
+from reknit.core.bus import timer_coalescing
 from reknit.core.bus.bus import Bus, Received
 from reknit.core.discovery.address import split
 from reknit.core.errors import ReknitError
@@ -49,7 +50,7 @@ from .process.worker_spec import order_of
 
 _TICK = 0.25
 _OBSERVE_EVERY = 4
-"""Ticks between two looks at the whole process table."""
+"""Ticks between two looks at the whole process table, and at what the node has left."""
 _FLUSH_SECONDS = 5.0
 _SLOW_LOADING = 30.0
 
@@ -67,6 +68,7 @@ class Agent:
         self._felt: set[str] = set()
         self._remains = Remains()
         self._disk = Disk(context.log_dir)
+        self._figures = figures((), self._disk, context.memory_bytes)
         self._memory = NodeMemory()
         self._lifelines = Lifelines(self._say)
         self._telling = Telling(context.node, context.run)
@@ -217,13 +219,14 @@ class Agent:
     async def _tick(self, bus: Bus) -> None:
         count, contact = 0, Contact()
         while True:
-            await asyncio.sleep(_TICK - time.monotonic() % _TICK)  # see `BusThread.every`
+            await timer_coalescing.sleep_to_multiple(_TICK)
             count += 1
             looks = {w: look for w, r in self._running.items() if (look := procfs.look(r.hand.pid)) is not None}
             self._feed(Ticked(time.monotonic(), looks))
-            if count % _OBSERVE_EVERY == 0:
+            if count % _OBSERVE_EVERY == 1:
                 self._remains.observe(self._pids(), self._forkserver.guard)
                 self._disk.look()
+                self._figures = figures(self._pids().values(), self._disk, self._context.memory_bytes)
             self._gossip.use_key(self._context.endpoint.key, self._context.job)
             self._letters = {worker: look.letter for worker, look in looks.items()}
             if told := contact.look(bus.connected, time.monotonic()):
@@ -252,7 +255,7 @@ class Agent:
             workers=self._letters,
             rss=self._process.memory_info().rss,
             cpu_seconds=time.process_time(),
-            **figures(self._pids().values(), self._disk, self._context.memory_bytes),
+            **self._figures,
             bandwidth=self._bandwidth.measured,
             **self._gossip.report(),
             **self._memory.figures(),

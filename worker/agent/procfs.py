@@ -63,12 +63,9 @@ def is_doomed(pid: int) -> bool:
 
 def look(pid: int) -> Look | None:
     """Return the state of a process's main thread, None if it is gone."""
-    letter, switches = "", 0
-    for line in _read(_PROC / str(pid) / "status").splitlines():
-        if line.startswith("State:"):
-            letter = line.split()[1]
-        elif "ctxt_switches:" in line:
-            switches += int(line.split()[1])
+    text = _read(f"{_PROC}/{pid}/status")
+    letter = text.partition("\nState:")[2].lstrip()[:1]
+    switches = sum(int(rest.partition("\n")[0]) for rest in text.partition("\n")[2].split("ctxt_switches:")[1:])
     return Look(letter, switches) if letter else None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import collections
 import math
 import time
@@ -39,7 +40,7 @@ class Gauge:
     def committed(self, samples: int, loss: float | None) -> None:
         """A step of so many samples was committed."""
         self._samples += samples
-        self._steps.append((time.monotonic(), samples))
+        self._steps.append((time.monotonic(), self._samples))
         self._loss = loss
         self._finite = loss is None or math.isfinite(loss)  # of this step: one that was skipped is over
 
@@ -47,7 +48,8 @@ class Gauge:
         """The heartbeat for this moment."""
         shared, course = self._shared, self._course
         now = time.monotonic()
-        recent = [(t, n) for t, n in list(self._steps) if t >= now - _WINDOW]
+        steps = list(self._steps)
+        recent = steps[bisect.bisect_left(steps, (now - _WINDOW, 0)) :]
         span = recent[-1][0] - recent[0][0] if len(recent) > 1 else 0.0
         slots = list(self._slots)
         step = shared.main_step if shared.main_step is not None else shared.step
@@ -60,7 +62,7 @@ class Gauge:
             phase=shared.phase,
             in_phase=now - shared.phase_since,
             samples=self._samples,
-            rate=sum(n for _, n in recent[1:]) / span if span else 0.0,
+            rate=(recent[-1][1] - recent[0][1]) / span if span else 0.0,
             step_seconds=span / (len(recent) - 1) if span else 0.0,
             compute_seconds=sum(slots) / len(slots) if slots else 0.0,
             slots=sum(r.end - r.first for r in shared.owners if r.worker == shared.worker),

@@ -1,7 +1,7 @@
 """Ledger records on their way to the log: all workers keep those not known to be stored, the owner of slot 0 publishes.
 
 If it dies, the next owner of slot 0 publishes again from the last step that the ring knows to be stored: a record may
-appear twice in the log, never not at all.
+appear twice in the log, never not at all. So it is with the order that a sampler has drawn for an epoch.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 import msgspec
 
 from reknit.core import msgpack_codec
-from reknit.core.events import StepsCommitted
+from reknit.core.events import OrderDrawn, StepsCommitted
 from reknit.core.samples import step_time_histogram
 from reknit.worker.ring.resend_result import Committed
 from reknit.worker.thread_exchange.thread_exchange import Exchange
@@ -38,6 +38,7 @@ class Pending:
         self.stored = -1
         self._shared = shared
         self._records: list[Record] = []
+        self._orders: dict[int, OrderDrawn] = {}  # by the step whose record they go with
         self._sent = -1
         self._last = time.monotonic()
         self._before: tuple[int, int, float] | None = None
@@ -55,12 +56,18 @@ class Pending:
         if publish and (now - self._last >= _EVERY or len(self._records) >= _AT_MOST):
             self.flush()
 
+    def drew(self, step: int, order: OrderDrawn) -> None:
+        """A step begins, the first one here of an epoch with this order."""
+        with self._lock:
+            self._orders[step] = order
+
     def known(self, stored: int) -> None:
         """The ring knows that records up to `stored` are in the log."""
         with self._lock:
             if stored > self.stored:
                 self.stored = stored
                 self._records = [r for r in self._records if r.of.step > stored]
+                self._orders = {step: order for step, order in self._orders.items() if step > stored}
 
     def rewind(self, step: int) -> None:
         """Records of `step` and later are void: the run goes on from an older state."""
@@ -77,13 +84,16 @@ class Pending:
     def export(self) -> bytes:
         """What a learner must know: the records that are not known to be stored."""
         with self._lock:
-            return msgpack_codec.pack([self.stored, [[msgpack_codec.encode(r.of), r.loss] for r in self._records]])
+            records = [[msgpack_codec.encode(r.of), r.loss] for r in self._records]
+            orders = [[step, msgpack_codec.encode(order)] for step, order in self._orders.items()]
+            return msgpack_codec.pack([self.stored, records, *orders])
 
     def take_over(self, exported: bytes) -> None:
         """Take over the records of the member whose state was received."""
-        stored, records = msgpack_codec.unpack(exported)
+        stored, records, *orders = msgpack_codec.unpack(exported)
         taken = [Record(msgpack_codec.decode(of, Committed), loss) for of, loss in records]
         with self._lock:
+            self._orders |= {step: msgpack_codec.decode(order, OrderDrawn) for step, order in orders}
             newer = [r for r in self._records if not taken or r.of.step > taken[-1].of.step]
             self.stored = max(self.stored, int(stored))
             self._records = [r for r in (*taken, *newer) if r.of.step > self.stored]
@@ -95,14 +105,15 @@ class Pending:
             if due:
                 self._sent = due[-1].of.step
             self._last = time.monotonic()
+            orders = dict(self._orders)
         batch: list[Record] = []
         for record in due:
             if batch and not _joins(batch[-1], record):
-                self._publish(batch)
+                self._publish(batch, orders)
                 batch = []
             batch.append(record)
         if batch:
-            self._publish(batch)
+            self._publish(batch, orders)
 
     @property
     def empty(self) -> bool:
@@ -110,7 +121,7 @@ class Pending:
         with self._lock:
             return not self._records
 
-    def _publish(self, batch: list[Record]) -> None:
+    def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
         last = batch[-1]
         times = [r.seconds for r in batch if r.seconds > 0]
         event = StepsCommitted(
@@ -129,6 +140,7 @@ class Pending:
             times=step_time_histogram.count(times),
             seconds=sum(times),
             metrics=dict(itertools.islice(last.of.settled.metrics.items(), _METRICS)),
+            orders=tuple(orders[r.of.step] for r in batch if r.of.step in orders),
         )
 
         def stored() -> None:

@@ -42,7 +42,9 @@ def seed_all(seed: int) -> None:
     """Seed torch, numpy's global generator and `random`, so that no random number depends on who computes the slot."""
     # `torch.manual_seed` formats the call stack for each kind of device that is not in use: milliseconds, in each step
     torch.default_generator.manual_seed(seed)
-    if (seed_devices := _seeds_devices()) is not None:
+    if torch.cuda.is_initialized():  # also one that was not visible when the devices were counted
+        torch.cuda.manual_seed_all(seed)
+    elif (seed_devices := _seeds_devices()) is not None:
         seed_devices(seed)
     np.random.seed(seed & 0xFFFFFFFF)
     random.seed(seed)
@@ -53,7 +55,7 @@ def _seeds_devices() -> Callable[[int], object] | None:
     accelerator = torch.accelerator.current_accelerator()
     if accelerator is not None and accelerator.type != "cuda":
         return torch.manual_seed
-    return torch.cuda.manual_seed_all if torch.cuda.is_initialized() or torch.cuda.device_count() else None
+    return torch.cuda.manual_seed_all if torch.cuda.device_count() else None
 
 
 @contextmanager

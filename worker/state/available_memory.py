@@ -46,5 +46,5 @@ def _groups(root: Path, own: Path) -> Iterator[tuple[Path, str, str, str]]:
             top, names = root / "memory", ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
         else:
             continue
-        folder = top / path.strip("/")
-        yield from ((group, *names) for group in (folder, *folder.parents) if group == top or top in group.parents)
+        below = Path(path.strip("/"))
+        yield from ((top / group, *names) for group in (below, *below.parents))

@@ -152,7 +152,7 @@ def _seeds(driver: Driver, devices: Any) -> None:
 
     @functools.wraps(plain)
     def seed_all(seed: int) -> None:
-        if driver.steering is None or count():
+        if driver.steering is None or count() or devices.is_initialized():
             plain(seed)
 
     devices.manual_seed_all = seed_all

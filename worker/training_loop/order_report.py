@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from reknit.core.events import OrderDrawn
+from reknit.worker.coordination.ledger_queue import Pending
 from reknit.worker.data.batches import Batches
 from reknit.worker.thread_exchange.thread_exchange import Exchange
 
@@ -17,14 +16,15 @@ class Orders:
         self._told = -1
         shared.auditing.order, shared.auditing.affordable = batches.order_of, batches.auditable
 
-    def begin(self, step: int, *, first: Sequence[str]) -> None:
-        """A step begins; `first` is who tells, in a list, or empty."""
+    def begin(self, step: int, ledger: Pending) -> None:
+        """A step begins; a new order goes to the log with the step's record."""
         drawn = self._batches.drawn(step)
         epoch = self._batches.course.epoch_of(step)
-        if drawn is None or epoch == self._told or self._shared.worker not in first:
+        if drawn is None or epoch == self._told:
             return
         self._told = epoch
-        self._shared.outlet.post(
+        ledger.drew(
+            step,
             OrderDrawn(
                 run=self._shared.context.run,
                 epoch=epoch,
@@ -33,5 +33,5 @@ class Orders:
                 batches=len(drawn.batches),
                 samples=drawn.samples,
                 distinct=drawn.distinct,
-            )
+            ),
         )

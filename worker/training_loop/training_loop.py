@@ -84,7 +84,7 @@ class Run(Parts):
                 self.batches.scripts = script_random_generators.kept_by_script(frame, self._tracked.others)
             first = slots.step - self.accumulation.done  # who joins may do so after some of a step's rounds
             self.batches.begin(first)
-            self._orders.begin(first, first=self.hearing.members[:1])
+            self._orders.begin(slots.step, self._engine.ledger)
             step = self.current = Step(self, first)
             self.stage = "before"
             try:

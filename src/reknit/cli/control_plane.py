@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from reknit.core.broker.nats_server import Broker
+from reknit.core.bus import timer_coalescing
 from reknit.core.bus.bus import Bus
 from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import loopback
@@ -205,7 +206,7 @@ class Plane:
         tended = asked
         pause = 0.1
         while True:
-            await asyncio.sleep(0.1)
+            await timer_coalescing.sleep_to_multiple(0.25)
             if self._keeper.stopping():
                 return
             try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -16,6 +17,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from reknit.core.errors import UsageError
 from reknit.worker.data.batches import Collate, Fetch, seed_all
+from reknit.worker.data.loader.autotune import Autotune
 from reknit.worker.data.loader.prefetch import ProcessInit
 from reknit.worker.data.script_random_generators import Own
 from reknit.worker.evaluation.evaluation import untouched
@@ -55,9 +57,10 @@ class _SeededBatches(Dataset[Any]):
         self._order, self._seed = order, seed
 
     def __getitem__(self, number: int) -> Any:
+        began = time.monotonic()
         seed_all(self._seed + number)
         self._own.seed(self._seed + number)
-        return self._fetch(self._order[number]).batch
+        return self._fetch(self._order[number]).batch, time.monotonic() - began
 
 
 def _same(batch: Any) -> Any:
@@ -99,6 +102,7 @@ class SharedLoader(DataLoader[Any]):
         self._place, self._reading = place, reading
         self.id = reading.loaders = reading.loaders + 1
         self._trains = self._read = False
+        self._autotune = Autotune(self)
 
     def __len__(self) -> int:
         """Batches of an epoch: of one process, or all if that is what the script gets."""
@@ -139,10 +143,17 @@ class SharedLoader(DataLoader[Any]):
     def seeded(self, numbers: Sequence[int], seed: int) -> Iterator[Any]:
         """Read some batches of an evaluation, each under random numbers of its own; the script will see all."""
         self._read = self._reading.alone = True
-        options = self._options | {"collate_fn": _same, "num_workers": min(self.num_workers, len(numbers))}
-        options["worker_init_fn"] = ProcessInit(os.getpid(), self.dataset, self.worker_init_fn)
+        options = self._options | {"collate_fn": _same}
+        options["worker_init_fn"] = ProcessInit(os.getpid(), self, self.worker_init_fn)
         batches = _SeededBatches(self.dataset, self.collate_fn, self._epochs.batches(0), seed)
-        return map(self._place, DataLoader(batches, batch_size=None, sampler=numbers, **options))
+        loader = DataLoader(batches, batch_size=None, sampler=numbers, **options)
+        self._autotune.begin(loader)
+        loader.num_workers = min(loader.num_workers, len(numbers))
+        return map(self._arrived, loader)
+
+    def _arrived(self, fetched: tuple[Any, float]) -> Any:
+        self._autotune.fetched(fetched[1])
+        return self._place(fetched[0])
 
     def steps_of(self, rounds: int) -> StepsLoader:
         """See `loader_of_steps.HasSteps`: this is the one to train with."""

@@ -44,7 +44,7 @@ from .preflight import check_transport, crowded
 from .run_spec import Order, PlaneAt
 
 LAUNCHER = "launcher"
-_LOOK = 0.2  # seconds between two looks at how things are
+_LOOK = 0.25  # seconds between two looks at how things are
 _HEAR_THE_END = 5.0  # seconds to wait for `job.finished` after the agent has ended
 _LINGER = 10.0  # seconds that the launcher that keeps the broker waits for other nodes to end after the job is over
 _SAVED = 10.0  # seconds to wait, once all have ended, for a checkpoint of which files are written
@@ -220,7 +220,7 @@ class Launch:
         end = asyncio.create_task(self._keeper.end(AGENT))
         asked_at = 0.0
         while not end.done():
-            await asyncio.wait({end}, timeout=_LOOK)
+            await asyncio.wait({end}, timeout=_LOOK - time.monotonic() % _LOOK)  # with the heartbeats
             self._seen.show()
             await self._seen.feel(bus)
             if self._signals and not asked_at:

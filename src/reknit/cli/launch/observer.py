@@ -94,11 +94,13 @@ class Observer:
         if self.status.finished is not None:
             self._screen.status("")
             return
+        now = time.monotonic()
+        if not self._screen.live and now - self._plain_at < _PLAIN:
+            return
         moves = self._moved or underway(self.status)
         text = live_line(self.status, moves=moves)
         self._screen.status(text)
-        now = time.monotonic()
-        if self._screen.live or now - self._plain_at < _PLAIN:
+        if self._screen.live:
             return
         awaiting = missing(self.status)
         seen = mark(self.status, moves=moves)

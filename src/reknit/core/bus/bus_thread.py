@@ -23,6 +23,7 @@ from reknit.core.errors import ControlPlaneUnreachable, ReknitError
 from reknit.core.events import Event, Pulse
 from reknit.core.settings.child_process_env import Endpoint
 
+from . import timer_coalescing
 from .bus import Bus, Received
 from .follow import Follow
 
@@ -87,13 +88,12 @@ class BusThread:
         stopped = threading.Event()
 
         async def repeat() -> None:
-            loop = asyncio.get_running_loop()
             while not stopped.is_set():
                 try:
                     call()
                 except Exception as error:  # noqa: BLE001 - one failed heartbeat must not end all heartbeats
                     _log.error("repeated call failed", exc_info=error)
-                await asyncio.sleep(seconds - loop.time() % seconds)
+                await timer_coalescing.sleep_to_multiple(seconds)
 
         self._soon(lambda _bus: self._tasks.start(repeat()))
         return stopped.set

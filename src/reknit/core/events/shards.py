@@ -40,10 +40,11 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     seconds: float = 0.0  # what those took in all
     metrics: dict[str, float] = {}  # global means of what the script logged in the last of these steps
     dead: int = 0  # members of the generation that its ring was closed over (`ring.repaired`): more is later
+    orders: tuple[OrderDrawn, ...] = ()  # of the epochs that begin in these steps, if a sampler draws them
 
 
 class OrderDrawn(Event, frozen=True, tag="shards.order"):
-    """A sampler of the script's has drawn an epoch's order; told by the first worker, and by who comes after it."""
+    """A sampler of the script's has drawn an epoch's order; part of `shards.committed`, by itself in old logs."""
 
     run: str
     epoch: int

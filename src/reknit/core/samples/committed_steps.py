@@ -160,6 +160,8 @@ class Line:
             steps = f"{record.first}" if record.first == record.last else f"{record.first}..{record.last}"
             self.problems.append(f"record {seq} (step {steps}, generation {record.generation}): {fault}")
             return
+        for order in record.orders:
+            self.drew(order, seq)
         end = min([record.last + 1, *(r.step for r in self.restores if record.generation < r.generation)])
         if end <= record.first:
             return  # of a lost line

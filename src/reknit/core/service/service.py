@@ -30,6 +30,7 @@ from typing import Any, Generic, TypeVar
 
 from reknit.core import log, telemetry
 from reknit.core.background_tasks import Tasks
+from reknit.core.bus import timer_coalescing
 from reknit.core.bus.bus import Bus, Received
 from reknit.core.errors import ReknitError
 from reknit.core.events import AnyPulse, JobFinished, JobSubmitted
@@ -80,7 +81,7 @@ class Service(Generic[S]):
     initial: Callable[[str], S]  # makes the state of a job that was not heard of before
     # the reducer; if it raises, that is logged with the job, the state stays, and the next input comes
     decide: Callable[[S, Told], Decision[S]]
-    tick: float = 0.1  # seconds between ticks
+    tick: float = 0.125  # seconds between ticks; every other one comes with the heartbeats
     pulses: bool = False  # hear heartbeats
     disconnects: bool = False  # hear ends of connections, where the broker tells them
     # does one action of `Decision.do`; if it raises, that is logged, and the reducer may ask again
@@ -126,7 +127,7 @@ def answers_as(name: str) -> str:
 def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
     """Run a service as the whole process: what ends it is one sentence on stderr and an exit code, no traceback."""
     try:
-        asyncio.run(service)
+        timer_coalescing.run(service)
     except ReknitError as error:
         sys.stderr.write(f"{name}: {error}" + (f" ({error.hint})" if error.hint else "") + "\n")
         sys.exit(error.exit_code)
@@ -239,7 +240,7 @@ class Runner(Generic[S]):
             for name, job in list(self._jobs.items()):
                 if not job.ended or now - job.ended < _TICKS_AFTER_END:
                     self._tell(self._now(name, Tick()))
-            await asyncio.sleep(seconds - time.monotonic() % seconds)  # see `BusThread.every`
+            await timer_coalescing.sleep_to_multiple(seconds)
 
     async def _measure_on(self) -> None:
         while True:

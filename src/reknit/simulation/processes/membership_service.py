@@ -22,7 +22,7 @@ from .broker_connection import Link, Post
 from .log_entry import Answer, Entry
 
 JOB = "job"
-TICK = 0.1
+TICK = 0.125
 PUBLISH_DEADLINE = 5.0
 
 Reach: TypeAlias = Literal["open", "refused", "silent"]

@@ -16,7 +16,7 @@ def batch_of(_items: object) -> list[torch.Tensor]:
 
 
 def test_values_strides_and_views_arrive_as_they_were() -> None:
-    init = ProcessInit(os.getpid(), [0], None)
+    init = ProcessInit(os.getpid(), DataLoader([0], num_workers=1), None)
     [got] = DataLoader([0], num_workers=1, collate_fn=batch_of, worker_init_fn=init, multiprocessing_context="fork")
     torch.testing.assert_close(got, batch_of(None), rtol=0, atol=0, check_stride=True)
     assert (got[0].is_shared(), got[-1].is_shared()) == (False, True)

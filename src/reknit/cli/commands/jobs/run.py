@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 from typing import Annotated
@@ -12,6 +11,7 @@ import typer
 from reknit.cli import options, output
 from reknit.cli.app import app, verb
 from reknit.cli.launch.find_script import find
+from reknit.core.bus import timer_coalescing
 from reknit.core.errors import UsageError
 from reknit.core.settings import socket_folder
 from reknit.core.settings.home import Home
@@ -85,7 +85,7 @@ def run(
     try:
         launch = Launch(order_of(settings, found, folder.name, folder, key), folder, at, screen)
         try:
-            return asyncio.run(launch.run())
+            return timer_coalescing.run(launch.run())
         finally:
             begun = launch.taking_part
     finally:
