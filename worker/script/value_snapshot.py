@@ -29,7 +29,7 @@ _HUGE = 1 << 63
 _MOST_ITEMS = 20_000
 _MOST_PLAIN = 1_000_000
 """Items that are numbers or text, which need no looking into."""
-_MOST_BYTES = 8 << 20
+MOST_BYTES = 8 << 20
 """Of one variable: what is larger is looked at from outside, and does not travel."""
 
 Tracked = Mapping[int, tuple[str, torch.Tensor]]
@@ -113,7 +113,7 @@ def mark(value: Any, tracked: Tracked = _NONE) -> object:
         return type(value).__name__, repr(value)
     if isinstance(value, State):
         return tuple(_number(tensor) for tensor in value.values())
-    if isinstance(value, torch.Tensor) and value.numel() * value.element_size() > _MOST_BYTES:
+    if isinstance(value, torch.Tensor) and value.numel() * value.element_size() > MOST_BYTES:
         return _number(value), version(value)
     coded = encode(value, "", tracked)
     return None if coded is None else xxhash.xxh3_128_digest(msgpack_codec.pack(coded))
@@ -139,7 +139,7 @@ def encode(value: Any, path: str, tracked: Tracked = _NONE) -> list[Any] | None:
     if not isinstance(value, (*SCALARS, *_CONTAINERS, np.generic, torch.Tensor)) or _items(value) > _MOST_ITEMS:
         return None
     tensors: list[Any] = []
-    room = _MOST_BYTES
+    room = MOST_BYTES
 
     def take(tensor: torch.Tensor, where: str) -> int:
         nonlocal room

@@ -35,7 +35,7 @@ class Ranks:
         acted: the script has heard here that it is 0, since this was last set to False.
         changed: it has changed variables where it is.
         objects: that the first one has made before training, and this one has not.
-        stands_up: called when this worker begins to stand in for the first one.
+        stands_up: called when this worker begins to answer 0: a first one, too, may come after another.
     """
 
     def __init__(self, *, first: bool, number: int, acts: Callable[[], bool]) -> None:
@@ -66,12 +66,12 @@ class Ranks:
     def settle(self) -> None:
         """A step is complete: who stands in for the first one from here on has what that one has."""
         acts = self.zero
-        if self.first or acts == self._has_objects:
+        if acts == self._has_objects:
             return
         self._has_objects = acts
         if acts:
             self.stands_up()
-        else:
+        elif not self.first:
             for one in self.objects:
                 one.give_back()
 
@@ -79,6 +79,10 @@ class Ranks:
         """Our number, for the script."""
         _make_known()
         return Rank(self.number, self)
+
+    def may_save(self) -> bool:
+        """False on a first worker that has a saver, while another one answers 0: it catches up, say."""
+        return self.zero or not self.first
 
     def changes(self) -> None:
         """What follows stands under a test for a rank, and changes variables."""

@@ -58,7 +58,7 @@ class Processes:
         self.source, self.draw = self.driver.source, self.driver.draw
         self.current, self.ahead = self.driver.current, self.driver.ahead
         self.stands_in, self.changes, self.function = self.ranks.stands_in, self.ranks.changes, self.scope.function
-        self.zero_makes, self.shard = self.driver.zero_makes, self.driver.shard
+        self.zero_makes, self.shard, self.may_save = self.driver.zero_makes, self.driver.shard, self.ranks.may_save
         self.shares: Callable[..., Unshared] = Unshared
 
     def _is_zero(self) -> bool:

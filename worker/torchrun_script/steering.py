@@ -353,13 +353,14 @@ class Steering:
 
     def _stand_up(self) -> None:
         """This worker does from now on what process 0 does."""
-        before = script_variables.marks(self._frame)
-        with without_trace(self._run.tracked):
-            for one in self._ranks.objects:
-                one.take()
-        made = script_variables.marks(self._frame)
-        # it is this worker's part, and nothing that whoever joins must have
-        self._first.update({path: mark for path, mark in made.items() if before.get(path) != mark})
+        if not self._ranks.first:
+            before = script_variables.marks(self._frame)
+            with without_trace(self._run.tracked):
+                for one in self._ranks.objects:
+                    one.take()
+            made = script_variables.marks(self._frame)
+            # it is this worker's part, and nothing that whoever joins must have
+            self._first.update({path: mark for path, mark in made.items() if before.get(path) != mark})
         self._zero.take_over(self._frame)
 
     # ---------------------------------------------------------------------------------------------- for those who join

@@ -121,11 +121,13 @@ def tables_alike():
 
 def sparse_changes():
     large, held = np.ones(1 << 24, np.uint8), [torch.ones(1000)]
+    nested = {"tables": [np.ones(1 << 24, np.uint8)]}
     for epoch in range(epochs):
         sampler.set_epoch(epoch)
         for x, y in loader:
-            step(x, y, float(held[0][1]) / int(large[1]))
+            step(x, y, float(held[0][1]) / int(large[1]) / int(nested["tables"][0][1]))
         large[1] = 2 + epoch % 3
+        nested["tables"][0][1] += epoch == 0
         held[0].data[1] *= 0.99
 
 

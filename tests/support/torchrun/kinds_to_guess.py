@@ -364,6 +364,25 @@ def files():
     each_epoch(lambda: ((batch, 10) for batch in loader))
 
 
+class Saver:
+    def save(self, history):
+        with open(f"{folder}/saved", "a") as file:
+            print(os.getpid(), *history[:1], file=file)
+
+
+def history_of_rank_0():
+    saver, history = None, []
+    if rank == 0:
+        saver = Saver()
+    for epoch in range(epochs):
+        for x, y in loader:
+            step(x, y)
+        if rank == 0:
+            history.append(epoch)
+        if saver is not None:
+            saver.save(history)
+
+
 globals()[kind]()
 if rank == 0:
     save(model)

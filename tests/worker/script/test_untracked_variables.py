@@ -75,7 +75,7 @@ class Wrapped(nn.Module):
 
 def test_what_is_tracked_does_not_go_along_a_second_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor does a buffer that each micro-batch fills anew; else who joins would be refused where they are large."""
-    monkeypatch.setattr(value_snapshot, "_MOST_BYTES", 64)
+    monkeypatch.setattr(value_snapshot, "MOST_BYTES", 64)
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     parameters, wrapped, filled, n = list(model.parameters()), Wrapped(model), torch.zeros(8, 8), 0
@@ -311,7 +311,7 @@ class InMemory(Dataset[Any]):
 
 
 def test_a_large_cache_of_the_dataset_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(value_snapshot, "_MOST_BYTES", 64)
+    monkeypatch.setattr(value_snapshot, "MOST_BYTES", 64)
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with reknit.join() as ring:

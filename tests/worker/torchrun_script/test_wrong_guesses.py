@@ -164,6 +164,23 @@ def test_each_nodes_first_worker_is_rank_0_at_the_top(place: Place) -> None:
     assert len(list(place.folder.glob("began-*"))) == 2
 
 
+@pytest.mark.slow
+def test_one_node_saves_and_the_next_knows_what_it_knew(place: Place) -> None:
+    flags = ("--job", "two", "--nnodes", "1:2", "--nproc-per-node", "1", "--slots", "4", "--last-call", "600")
+    script = (str(SCRIPT), "history_of_rank_0", "100000", str(place.folder))
+    first, _ = (place.start("run", "--node", node, *flags, *script) for node in "ab")
+    (saved := place.folder / "saved").touch()
+
+    def lines() -> list[str]:
+        return saved.read_text().split("\n")[:-1]
+
+    until(lambda: len(lines()) > 5, "epochs", steered_jobs.PATIENCE)
+    assert len(set(lines())) == 1
+    first.signal(signal.SIGTERM)
+    until(lambda: lines().count(lines()[0]) < len(lines()) - 2, "the other node", steered_jobs.PATIENCE)
+    assert lines()[-1].split()[1] == "0"
+
+
 def test_each_entry_of_the_page_names_a_test_that_exists() -> None:
     here = Path(__file__).parent
     tests = {name for file in here.glob("test_*.py") for name in re.findall(r"def (test_\w+)", file.read_text())}

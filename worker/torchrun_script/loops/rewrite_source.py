@@ -212,6 +212,8 @@ class _Rewriter(ast.NodeTransformer):
         changes = asks and _changes(node.body)
         self._zeros |= _names_made(node.body) if later else set()
         made = ast.unparse(node.test).removesuffix(" is not None")  # `if saver is not None:`
+        if made in self._zeros and not node.orelse and _saves_with(made, node.body):
+            node.test = ast.copy_location(ast.BoolOp(ast.And(), [node.test, _call("may_save")]), node.test)
         if (asks or made in self._zeros) and _calls(node.body):
             names = [] if asks else [ast.Constant(made)]
             handler = ast.ExceptHandler(ast.Name("Exception", ast.Load()), None, [_unless("stands_in", *names)])
@@ -243,6 +245,14 @@ class _Rewriter(ast.NodeTransformer):
         for one in (made, forget):
             ast.copy_location(one, node)
         return [made, forget]
+
+
+def _saves_with(name: str, body: list[ast.stmt]) -> bool:
+    """True if this calls `name.save…()`, and besides only what tells or stores something."""
+    values = [one.value for one in body if isinstance(one, ast.Expr | ast.Assign)]
+    called = [ast.unparse(one.func) for one in values if isinstance(one, ast.Call)]
+    stores = len(values) == len(body) and all(_SAYS.search(one) and "barrier" not in one for one in called)
+    return stores and any(one.startswith(f"{name}.save") for one in called)
 
 
 def _can_be_made_later(node: ast.If) -> bool:

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from reknit.core import log
+from reknit.core.errors import StateError
 from reknit.worker.process import script_misuse
 from reknit.worker.script import resolve_objects, value_snapshot
 from reknit.worker.script.expression_flow import TRAINERS
@@ -32,6 +33,8 @@ from .table_aliases import is_array
 _log = log.get("script")
 _EVERY = 100
 """Later in a run, the first few of so many steps are looked at, and only what is made of batches."""
+_MANY = 1000
+"""Items of a list or a table up to which arrays are sought in it."""
 _NO_VALUES = sys.stdlib_module_names | {"torch", "numpy", "accelerate", "reknit", "tqdm"}
 _RESTART = "or start the script with `reknit run --restart`"
 
@@ -44,6 +47,14 @@ class _Watched:
     slots: set[object] = dataclasses.field(default_factory=set)  # marks behind each of the step's
     changes: set[object] = dataclasses.field(default_factory=set)  # from step to step
     moves: int = 0
+
+
+class _Item(Variable):
+    def get(self) -> Any:
+        return self.holder[self.name]
+
+    def set(self, value: Any) -> None:
+        self.holder[self.name] = value
 
 
 class CarriedValues:
@@ -123,14 +134,20 @@ class CarriedValues:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Change them as they were changed elsewhere: others may hold the same array, or the one before."""
+        variables = self._with_items()
         for path, (how, value) in state.items():
-            if path not in self._variables:
+            if path not in variables and "[" in path:
+                raise StateError(
+                    f"the training goes by the large array {path}, which was not there when it began",
+                    hint=f"make it before the training loop, {_RESTART}",
+                )
+            if path not in variables:
                 continue
             self._first.pop(path, None)
-            one = self._here(self._variables[path])
+            one = variables[path]
             here = one.get()
             if how == "as":
-                one.set(self._here(self._variables[value]).get())
+                one.set(variables[value].get())
             elif how == "in place" and is_array(here) and here.shape == value.shape:
                 here[...] = value
             elif isinstance(value, torch.Tensor):
@@ -160,8 +177,8 @@ class CarriedValues:
     def _values(self) -> dict[str, Any]:
         """Of those that go along in no other way."""
         found = {}
-        for path, one in self._variables.items():
-            value, holder = self._here(one).get(), one.holder
+        for path, one in self._with_items().items():
+            value, holder = one.get(), one.holder
             hidden = isinstance(holder, torch.nn.Module) or _is_a_librarys(holder)
             if isinstance(value, torch.Tensor):
                 goes = hidden or (isinstance(holder, FrameType | dict) and value.numel() > 64)
@@ -169,6 +186,15 @@ class CarriedValues:
                 goes = is_array(value) or (hidden and isinstance(value, int | float) and one.name != "training")
             if goes or (isinstance(value, np.number) and value.dtype != np.float64):
                 found[path] = value
+        return found
+
+    def _with_items(self) -> dict[str, Variable]:
+        """The variables, and the arrays in those that hold too much to go along as a whole."""
+        found = {path: self._here(one) for path, one in self._variables.items()}
+        for one in list(found.values()):
+            items = list(_arrays_in(one))
+            if sum(item.get().nbytes for item in items) > value_snapshot.MOST_BYTES:
+                found |= {item.path: item for item in items}
         return found
 
     def _here(self, one: Variable) -> Variable:
@@ -195,6 +221,15 @@ def _refuse(suspect: Suspect, step: int) -> None:
         script_misuse.tell(path, f"{text}. If the training goes by it behind the loop, {hint}")
     else:
         script_misuse.refuse(step, path, f"the training goes by what earlier steps have left: {text}", hint=hint)
+
+
+def _arrays_in(one: Variable, depth: int = 3) -> Iterable[Variable]:
+    held = one.get()
+    if depth and isinstance(held, dict | list | tuple) and len(held) <= _MANY:
+        for key, value in list(held.items() if isinstance(held, dict) else enumerate(held)):
+            if isinstance(value, np.ndarray | dict | list | tuple):
+                item = _Item(f"{one.path}[{key!r}]", held, key)
+                yield from [item] if is_array(value) else _arrays_in(item, depth - 1)
 
 
 def _opened(variables: Iterable[Variable]) -> Iterable[Variable]:
