@@ -239,6 +239,8 @@ def measured(systems: list[str], options: Options, python: Callable[[], Path] = 
         details[name] = [asdict(shock) for shock in shocks]
         if (system := SYSTEMS[name]) is not Reknit:
             document[name]["settings"] = system.settings
+        if issubclass(system, Torchft):
+            document[name]["version"] = torchft_venv.version(system.python)
     details["load_1m_at_end"] = machine.load()
     document["details"] = details
     document["whole_again"] = ratios(document)

@@ -12,7 +12,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-VERSION = "0.2.0"
+VERSION = "0.3.0"
+NIGHTLY = "torchft-nightly==2026.10.26"
+"""Its makers' own build, for an index that lacks the release."""
 CONSTRAINTS = Path(__file__).resolve().parents[1] / "constraints.txt"
 """For torch, so that both systems compute with the same one."""
 PATIENCE = 900.0
@@ -40,7 +42,11 @@ def python(chosen: Path | None = None) -> Path:
     place = folder()
     found = chosen or place / "bin" / "python"
     if chosen is None and not (place / "complete").exists():
-        _install(place)
+        try:
+            _install(place, f"torchft=={VERSION}")
+        except NotInstalled as error:
+            print(error, file=sys.stderr)
+            _install(place, NIGHTLY)
     # not resolved: what a venv's python is depends on the path that it is called by
     tried = subprocess.run([found, "-c", "import torchft"], capture_output=True, text=True, check=False)
     if tried.returncode:
@@ -49,11 +55,17 @@ def python(chosen: Path | None = None) -> Path:
     return found
 
 
-def _install(place: Path) -> None:
+def version(of: Path) -> str:
+    """Which torchft a Python has."""
+    code = "import importlib.metadata as m; n = m.packages_distributions()['torchft'][0]; print(n, m.version(n))"
+    return subprocess.run([of, "-c", code], capture_output=True, text=True, check=False).stdout.strip()
+
+
+def _install(place: Path, package: str) -> None:
     shutil.rmtree(place, ignore_errors=True)
     pip = [str(place / "bin" / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    wanted = ["-c", str(CONSTRAINTS), f"torchft=={VERSION}", "numpy"]
-    print(f"installing torchft {VERSION} into {place}", file=sys.stderr, flush=True)
+    wanted = ["-c", str(CONSTRAINTS), package, "numpy"]
+    print(f"installing {package} into {place}", file=sys.stderr, flush=True)
     for command in ([sys.executable, "-m", "venv", str(place)], [*pip, *wanted]):
         try:
             done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE)
