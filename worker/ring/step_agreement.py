@@ -214,17 +214,18 @@ def fits(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: 
 
 # ------------------------------------------------------------------------------------------------------------- bytes
 
-_KINDS: dict[str, type[Wishes] | type[Settled]] = {"wishes": Wishes, "settled": Settled}
+_HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (Wishes, Settled)}
+"""A control piece is the pair of its kind and itself: the bytes before the latter."""
 
 
 def encode(control: Wishes | Settled) -> bytes:
     """Bytes of the control piece."""
-    return msgpack_codec.pack([type(control).__name__.lower(), msgpack_codec.plain(control)])
+    return _HEADS[type(control)] + msgpack_codec.encode(control)
 
 
 def decode(data: bytes) -> Wishes | Settled:
     """Decode a control piece. Raises WireError: the bytes are not a control piece."""
-    match msgpack_codec.unpack(data):
-        case [str() as kind, value] if kind in _KINDS:
-            return msgpack_codec.typed(value, _KINDS[kind])
+    for kind, head in _HEADS.items():
+        if data.startswith(head):
+            return msgpack_codec.decode(data[len(head) :], kind)
     raise WireError("not a control piece")

@@ -46,10 +46,12 @@ class ZeroVariables:
         self.due = False
         self.kept: dict[str, Any] = {}
         self._sent = first
+        self._told: dict[str, Any] = {}  # from here, in this step
         self._at = self._took = 0.0
 
     def look(self, ranks: Ranks, *, begins_epoch: bool) -> None:
         """A step begins: has process 0 changed anything here? That is looked at in each epoch, and now and then."""
+        self._told = {}
         changed = ranks.changed and time.perf_counter() - self._at > _SELDOM * self._took
         if changed or (begins_epoch and ranks.acted):
             self.due, ranks.acted, ranks.changed = True, False, False
@@ -60,11 +62,13 @@ class ZeroVariables:
         with script_variables.as_it_was(kept, frame):
             before, self._sent = self._sent, {}
             changed = script_variables.export(frame, before, self._sent)
-        self._took = time.perf_counter() - self._at
+        self._told, self._took = changed, time.perf_counter() - self._at
         return changed
 
     def hear(self, told: dict[str, Any], kept: Kept | None, frame: FrameType | None) -> None:
         """Process 0 has these values, elsewhere, at the same place of the script."""
+        if told == self._told and not self.kept:
+            return
         with script_variables.as_it_was(kept, frame):
             here = _values(frame, told)
             for path, coded in told.items():
