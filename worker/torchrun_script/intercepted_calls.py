@@ -32,6 +32,7 @@ from .distributed_model import SteeredModel
 from .learning import USE_THE_RING, Learning
 from .loops.loop_steering import Around, Loop, Loops
 from .ranks import Ranks
+from .refusals import check_optimizer
 from .ring_interface import Run
 from .script_made_batches import Draw, DrawPlace, Round
 from .script_state.rank_zero_objects import RankZeroObject
@@ -84,6 +85,7 @@ class Driver:
         self._sources = Sources(scope.shards)
         self._harmless: set[str] = set()  # see `shard`
         self._places: dict[str, DrawPlace] = {}
+        self._checked: set[torch.optim.Optimizer] = set()
 
     def join(self, run: Run) -> None:
         """The script has joined its processes."""
@@ -297,6 +299,9 @@ class Driver:
         self.uses_gradient()
         if self.steers and self.steering is not None:
             self.steering.used = True
+            if optimizer not in self._checked and self._run is not None:
+                self._checked.add(optimizer)
+                check_optimizer.check_parameters(optimizer, self._run.tracked)
 
     def drops_gradient(self) -> None:
         """`zero_grad()`."""
@@ -313,6 +318,7 @@ class Driver:
                 self.steering.steps.uses_gradient()
             elif self._learning.trained:
                 assert self._run is not None
+                check_optimizer.refuse_sharded(self.made.objects)
                 learned = self._learning.settle()
                 self._places = {name: one for name, one in self._places.items() if one is learned.feed}
                 self.steering = Steering(self.loops, self._run, learned, self.made.objects, self._ranks)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Generator, Iterator
-from typing import Any
+from typing import Any, NoReturn
 
+from torch.utils.data import DataLoader
+
+from reknit.core.errors import RefusedByJob
 from reknit.core.samples import unknown_number_of_epochs
 from reknit.worker.data.batches import Batches
 from reknit.worker.session.ring_api import Ring, join
@@ -13,6 +16,7 @@ from reknit.worker.state.tracked import Tracked
 from reknit.worker.training_loop.step_api import Step
 
 from .batches.iterations_per_step import cut
+from .batches.later_loaders import FirstLoader
 from .batches.script_loader_adapter import SamplerEpoch, Slot, of_steps
 from .script_state.script_place import Travelling
 
@@ -59,12 +63,25 @@ class RingRun:
             UsageError: the loader's batches are not those of one of V processes.
         """
         slots = of_steps(loader, size=self.size, rounds=rounds)
-        self._ring.track(**objects, sampler=SamplerEpoch(slots.sampler))
+        self._sampler = SamplerEpoch(slots)
+        self._first = FirstLoader(loader) if isinstance(loader, DataLoader) else None
+        self._ring.track(**objects, sampler=self._sampler)
         self._rounds, self._batch = rounds, slots.batch
         self._place = slots.place
         self._batches = slots.batches(size=self.size, epochs=unknown_number_of_epochs.EPOCHS)
         self._steps = self.session.run(self._batches, own)
         return self._steps
+
+    def follow(self, loader: Any) -> None:
+        """See `ring_interface.Run`."""
+        if self._first is not None and (sampler := self._first.check(loader)) is not None:
+            self._sampler.follow(sampler)
+
+    def refuse(self, why: str) -> NoReturn:
+        """See `ring_interface.Run`."""
+        assert self.session.running is not None
+        self.session.running.shared.refuse(why)
+        raise RefusedByJob(why)
 
     def rounds_before(self, step: int) -> int:
         """See `ring_interface.Run`."""

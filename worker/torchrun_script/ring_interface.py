@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training_loop.step_api import Step
@@ -35,6 +35,12 @@ class Run(Protocol):
             rounds: of its batches that a slot has.
             own: carries what the script keeps.
         """
+
+    def follow(self, loader: Any) -> None:
+        """The script begins to go through this loader. Raises UsageError: its batches are not the first one's."""
+
+    def refuse(self, why: str) -> NoReturn:
+        """This worker cannot take part; the others go on."""
 
     def rounds_before(self, step: int) -> int:
         """Rounds of the loop between the beginning of its epoch and this step."""

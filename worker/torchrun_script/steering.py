@@ -13,14 +13,14 @@ from typing import Any
 
 import torch
 
-from reknit.core.errors import UsageError
-
 from .batches.batch_feed import Feed
 from .batches.fetched_ahead import FetchedAhead
 from .distributed_model import SteeredModel
-from .learning import USE_THE_RING, Learned
+from .late_objects.late_objects import LateObjects
+from .learning import Learned
 from .loops.loop_steering import DRAW, Around, Loop, Loops, Position, swap
 from .ranks import Ranks
+from .refusals import loop_errors
 from .ring_interface import Run
 from .ring_steps import RingSteps
 from .script_made_batches import DrawPlace
@@ -68,7 +68,6 @@ class Steering:
         self._carried = CarriedValues(
             learned.at, learned.source, size=run.size, draws=isinstance(learned.feed, DrawPlace)
         )
-        self._loose = LooseTensors(self._frame, self._carried)
         self._reads = iterator_state.reads_batch(self._loop, learned.source.chain, learned.given.values())
         self._own = Travelling(self._place, learned.feed if isinstance(learned.feed, DrawPlace) else None)
         self._kept: script_variables.Kept | None = None
@@ -86,6 +85,10 @@ class Steering:
         objects = name_all(SteeredModel.made, made, script_variables.modules(self._frame))
         self.left_over = LeftOver([one for model in SteeredModel.made for one in model.parameters()])
         self.objects = dict(objects)
+        of_zero = {name.rpartition(".")[2] for one in ranks.objects for name in one.names}
+        dataset = None if self.draws_at else self._dataset
+        self._made_late = LateObjects(self._frame, self.objects, dataset, self._carried.steers, of_zero)
+        self._loose = LooseTensors(self._frame, self._carried, self._made_late)
         objects |= {"loose_tensors": self._loose, "left_over": self.left_over}
         steps = run.begin(objects, learned.feed.loader, learned.rounds.rounds, self._own)
         self.steps = RingSteps(run, steps, learned.rounds, spare, asks=learned.asks)
@@ -116,10 +119,7 @@ class Steering:
             self._loops.go_on(away)
         drawn = at.loop.count if self.rounds.drawn and at.loop is not None else 0
         if drawn > max(self._run.rounds_before(self.steps.number), len(self._given)):
-            raise UsageError(
-                f"the loop at {self.rounds.loop} has left out {drawn - len(self._given)} batches before it trained",
-                hint="reknit goes on in mid epoch by itself: begin with a whole epoch, not with the script's own place",
-            )
+            raise loop_errors.skipped_batches(self.rounds.loop, drawn - len(self._given))
         if coming is not None and self._take_over(at, coming, drawn) and at.loop is not None:
             if not self.rounds.drawn:
                 at.loop.seek = next((to for to in coming.loops if to.loop == self.rounds.loop), None)
@@ -137,6 +137,8 @@ class Steering:
         if self._ranks.first:
             coming = dataclasses.replace(coming, variables=coming.variables | coming.zero, zero={})
         script_variables.take_over(at.frame, coming.variables)
+        if why := self._made_late.arrive(at.frame):
+            self._run.refuse(why)
         self._zero.hear(coming.zero, None, at.frame)
         run, step = self._run, self.steps.number
         epochs, into = divmod(step, run.steps_an_epoch)
@@ -187,8 +189,10 @@ class Steering:
         return self._ahead.give(at.loop, lambda: self._next_batch(feed, at, around))
 
     def _next_batch(self, feed: Feed | DrawPlace, at: Around, around: list[Around]) -> Any:
-        # who has begun anew before the end was told need not be told
-        endless, self._feed = feed.endless or feed is not self._feed, feed
+        endless = feed.endless
+        if feed is not self._feed:  # who has begun anew before the end was told need not be told
+            endless, self._feed = True, feed
+            self._run.follow(feed.loader)
         if not self.steps.queue:
             if self._own.coming is not None:
                 self._come_to(at, self._own.coming)
@@ -223,20 +227,14 @@ class Steering:
 
     def _begin_step(self, at: Around, *, endless: bool) -> None:
         if not self.steps.complete:
-            raise UsageError(
-                f"the loop at {self.rounds.loop} asks for another batch without loss.backward() for this one",
-                hint=f"reknit can't follow loops that fetch batches ahead, or leave some out: {USE_THE_RING}",
-            )
+            raise loop_errors.batch_without_backward(self.rounds.loop)
         if self.steps.ends_epoch and not self._over:
             self._over = True
             self._forward.note_generators(at, new_epoch=False)
             if not endless:
                 raise StopIteration
         if not self._over and at.loop is not self._loop and not isinstance(self._dataset, DrawPlace):
-            raise UsageError(
-                f"the loop at {self.rounds.loop} was left before the end of its epoch, and begins anew",
-                hint=f"an epoch is the whole dataset: give the loader a Subset if less is wanted, or {USE_THE_RING}",
-            )
+            raise loop_errors.epoch_begun_anew(self.rounds.loop)
         if self._carried.watched:
             self._carried.step_begins(at.frame, self.steps.number + 1, begins_epoch=self._over)
         self._zero.look(self._ranks, begins_epoch=self._over)
@@ -269,16 +267,10 @@ class Steering:
             UsageError: the call is none of those that belong to the step.
         """
         if self.steps.complete:
-            raise UsageError(
-                "loss.backward() is called again after a gradient was used, for the same batch",
-                hint=f"reknit can't follow loops with several different optimizer steps a batch: {USE_THE_RING}",
-            )
+            raise loop_errors.backward_without_batch()
         at = next((one for one in self._loops.around(frame) if one.place.id == self.rounds.loop), None)
         if at is None:
-            raise UsageError(
-                f"loss.backward() is called outside of the loop over the batches at {self.rounds.loop}",
-                hint=f"reknit can't follow scripts that train in several places: {USE_THE_RING}",
-            )
+            raise loop_errors.backward_elsewhere(self.rounds.loop)
         if at.loop is not None:
             self._given.setdefault(at.loop.count, (at.loop.item, self._pulled))
             if at.loop.own is not None:
@@ -373,10 +365,7 @@ class Steering:
         """
         # else it has no round for the others' place, or none behind it: there is no more
         if not self.steps.complete and not self._forward.holds_state and not self.unopened:
-            raise UsageError(
-                f"the script has ended in the middle of step {self.steps.number}: it has caught an error, it seems",
-                hint="let errors end the script, which is started again: `except Exception: …; raise`",
-            )
+            raise loop_errors.ended_in_step(self.steps.number)
         self._ended = True
         if self.steps.ends_epoch:
             self._outer = tuple(dataclasses.replace(one, done=True) for one in self._outer[:1])

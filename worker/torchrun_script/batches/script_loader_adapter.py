@@ -19,6 +19,9 @@ from reknit.worker.data.loader.loader_batches import LoaderBatches
 
 from .iterations_per_step import cut
 
+_ORDER = ("epoch", "seed", "shuffle")
+"""What the order of a `DistributedSampler` depends on."""
+
 
 @dataclasses.dataclass(slots=True)
 class Slot:
@@ -40,8 +43,8 @@ class Followed(DistributedSampler[Any]):
     """
 
     def __init__(self, script: DistributedSampler[Any], whole: int = 1) -> None:
-        vars(self).update({name: value for name, value in vars(script).items() if name != "epoch"})
-        self._script, self.follows = script, False
+        vars(self).update({name: value for name, value in vars(script).items() if name not in _ORDER})
+        self.script, self.follows = script, False
         if self.num_samples % whole:
             self.num_samples -= self.num_samples % whole
             self.total_size, self.drop_last = self.num_samples * self.num_replicas, True
@@ -49,26 +52,50 @@ class Followed(DistributedSampler[Any]):
     @property
     def epoch(self) -> int:  # type: ignore[override]
         """As the script has set it."""
-        return self._script.epoch if self.follows else 0
+        return self.script.epoch if self.follows else 0
+
+    @property
+    def seed(self) -> int:  # type: ignore[override]
+        """Likewise."""
+        return self.script.seed
+
+    @property
+    def shuffle(self) -> bool:  # type: ignore[override]
+        """Likewise."""
+        return self.script.shuffle
 
     def set_epoch(self, epoch: int) -> None:
         """The ring counts from 0; the script may not."""
 
 
 class SamplerEpoch:
-    """A part of the state: the epoch that the script has given its sampler."""
+    """A part of the state: the epoch that the script has given its sampler, and the seed if that is another by now."""
 
-    def __init__(self, sampler: Any) -> None:
-        self._sampler = sampler
+    def __init__(self, steps: Steps) -> None:
+        self._sampler = steps.sampler
+        self._followed: Any = steps.loader.sampler if isinstance(steps, StepsLoader) else None
+        self._names = _ORDER[1:] if isinstance(self._followed, Followed) else ()
+        self._first = self._order()
+
+    def _order(self) -> dict[str, int]:
+        return {name: int(getattr(self._sampler, name) or 0) for name in self._names}
+
+    def follow(self, sampler: DistributedSampler[Any]) -> None:
+        """The script's sampler is this one from now on."""
+        if self._names:
+            self._sampler = self._followed.script = sampler
 
     def state_dict(self) -> dict[str, int]:
         """As it is now."""
-        return {"epoch": getattr(self._sampler, "epoch", 0)}
+        now = self._order()
+        return {"epoch": getattr(self._sampler, "epoch", 0)} | ({} if now == self._first else now)
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """As it is elsewhere."""
         if callable(getattr(self._sampler, "set_epoch", None)):
             self._sampler.set_epoch(state["epoch"])
+        for name in state.keys() & self._names:
+            setattr(self._sampler, name, state[name])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

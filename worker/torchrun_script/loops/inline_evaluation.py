@@ -23,6 +23,9 @@ NAME = re.compile(r"evaluation_\d+")
 _SUMS_UP = re.compile(r"(all_)?(reduce|gather)(_\w+)?|reduce_scatter\w*")
 _TRAINS = re.compile(r"backward|step|zero_grad|unscale_|update|clip_grad\w*|train\w*|fit")
 """What is called in a training step, or does one."""
+_METER = re.compile(r"\w*(meter|metric|loss|acc|top\d|bar|progress)\w*", re.IGNORECASE)
+"""Its `update` is no training."""
+_EVALUATES = re.compile(r"(\w*_)?(evaluate|evaluation|eval(?=_)|val|valid|validate|validation|test)(_\w+)?")
 _NUMBERS = frozenset({"torch", "np", "numpy", "functools"})
 """They have functions that are called like collectives, and are none."""
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -110,12 +113,32 @@ def _evaluations(body: list[ast.stmt]) -> Iterator[tuple[int, int]]:
         sums = [number for number, part in enumerate(run) if _sums_up(part)]
         if sums and any(isinstance(part, ast.For | ast.While) for part in _parts(run[: sums[-1] + 1])):
             yield first, first + sums[-1] + 1
+        elif sums and (calls := [number for number in range(sums[-1]) if _is_summed_up(run[number], run[number:])]):
+            yield first + calls[0], first + sums[-1] + 1
         first = place + 1
+
+
+def _is_summed_up(one: ast.stmt, behind: list[ast.stmt]) -> bool:
+    """True for `loss = validate(…)`, if the statements behind it sum up what it returns."""
+    names = set(_bound([one])) if any(_EVALUATES.fullmatch(name) for name, _ in _called(_parts([one]))) else set()
+    for other in behind:
+        if any(isinstance(part, ast.Name) and part.id in names for part in ast.walk(other)):
+            if _sums_up(other):
+                return True
+            names.update(_bound([other]))
+    return False
 
 
 def _trains(one: ast.stmt) -> bool:
     parts = list(_parts([one]))
-    return any(_TRAINS.fullmatch(name) for name, _ in _called(parts)) or any(
+    loops = any(isinstance(part, ast.For) for part in parts)
+    measures = isinstance(one, ast.With) and any(
+        name in {"no_grad", "inference_mode"} for name, _ in _called(_parts(one.items))
+    )
+    names = [
+        name for name, of in _called(parts) if name != "update" or not (loops and (measures or _METER.fullmatch(of)))
+    ]
+    return any(map(_TRAINS.fullmatch, names)) or any(
         isinstance(part, ast.Attribute) and part.attr == "grad" for part in parts
     )
 

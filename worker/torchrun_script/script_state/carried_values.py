@@ -2,7 +2,7 @@
 
 A worker has one set of variables for all the processes that it stands for. So a running mean of each one's own losses
 is refused. What is the same in all of them goes along to who comes later, also where `script_variables` does not look:
-arrays, attributes of modules and of a library's objects.
+arrays, closures, `__slots__`, attributes of modules, classes, functions and of a library's objects.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import copy
 import dataclasses
 import sys
 from collections.abc import Iterable
-from types import FrameType
+from types import CellType, FrameType, FunctionType, MemberDescriptorType
 from typing import Any
 
 import numpy as np
@@ -36,6 +36,7 @@ _EVERY = 100
 _MANY = 1000
 """Items of a list or a table up to which arrays are sought in it."""
 _NO_VALUES = sys.stdlib_module_names | {"torch", "numpy", "accelerate", "reknit", "tqdm"}
+_NOT_WALKED = (torch.nn.Module, CellType, FunctionType, type)
 _RESTART = "or start the script with `reknit run --restart`"
 
 
@@ -90,6 +91,11 @@ class CarriedValues:
         for one in self._iterators:
             text = f"the training goes by next({one.name}), and a worker that comes later would begin that anew"
             script_misuse.refuse(step, one.path, text, hint=f"compute it from the number of the step, {_RESTART}")
+
+    def steers(self, one: Variable) -> bool:
+        """True if the training may go by this variable."""
+        named = (self._here(other) for other in self._variables.values() if other.name == one.name)
+        return any(other.holder is one.holder for other in named)
 
     def slot_ends(self) -> None:
         """The last gradient of a slot is there."""
@@ -179,7 +185,7 @@ class CarriedValues:
         found = {}
         for path, one in self._with_items().items():
             value, holder = one.get(), one.holder
-            hidden = isinstance(holder, torch.nn.Module) or _is_a_librarys(holder)
+            hidden = isinstance(holder, _NOT_WALKED) or _is_a_librarys(holder) or _is_a_slot(one)
             if isinstance(value, torch.Tensor):
                 goes = hidden or (isinstance(holder, FrameType | dict) and value.numel() > 64)
             else:
@@ -239,6 +245,10 @@ def _opened(variables: Iterable[Variable]) -> Iterable[Variable]:
         if _is_a_librarys(held := one.get()) and not isinstance(held, torch.nn.Module):
             names = [name for name, value in getattr(held, "__dict__", {}).items() if not isinstance(value, bool)]
             yield from (Variable(f"{one.path}.{name}", held, name) for name in names)
+
+
+def _is_a_slot(one: Variable) -> bool:
+    return isinstance(getattr(type(one.holder), one.name, None), MemberDescriptorType)
 
 
 def _is_a_librarys(one: Any) -> bool:

@@ -25,7 +25,7 @@ class RankZeroObject:
 
     def __init__(self, make: Callable[[], None], names: Sequence[str]) -> None:
         assert isinstance(make, FunctionType)
-        self._make, self._names = make, names
+        self._make, self.names = make, names
         self._elsewhere: list[Any] | None = None  # what the variables hold when they don't hold what they do now
 
     def take(self) -> None:
@@ -33,7 +33,7 @@ class RankZeroObject:
         if self._elsewhere is not None:
             self._swap()
             return
-        self._elsewhere = [self._held(name) for name in self._names]
+        self._elsewhere = [self._held(name) for name in self.names]
         with contextlib.suppress(Exception):  # whoever needs it says what is lacking
             self._make()
 
@@ -48,8 +48,8 @@ class RankZeroObject:
 
     def _swap(self) -> None:
         assert self._elsewhere is not None
-        now = [self._held(name) for name in self._names]
-        for name, value in zip(self._names, self._elsewhere, strict=True):
+        now = [self._held(name) for name in self.names]
+        for name, value in zip(self.names, self._elsewhere, strict=True):
             there = self._get(name)
             if type(value) in _FILLED and type(there) is type(value):  # others may hold it, too
                 there.clear()

@@ -19,7 +19,7 @@ import ctypes
 import functools
 import operator
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
@@ -28,7 +28,7 @@ import torch
 
 from reknit.worker.process import script_snapshot
 from reknit.worker.script import value_snapshot
-from reknit.worker.script.resolve_objects import Variable
+from reknit.worker.script.resolve_objects import UNKNOWN, Variable
 
 _SCALARS = (int, float, str, bool, type(None), complex, bytes)
 _SMALL = 64
@@ -190,7 +190,8 @@ def export(frame: FrameType | None, first: dict[str, object], now: dict[str, obj
 
 def take_over(frame: FrameType | None, coming: dict[str, Any]) -> None:
     """Put values in place that another worker has exported at the same place of the script."""
-    here = {one.path: one for one in variables(frame)}
+    unset = [one for one in every(frame, coming) if isinstance(one.holder, FrameType | dict) and one.get() is UNKNOWN]
+    here = {one.path: one for one in (*variables(frame), *unset)}
     for path, coded in coming.items():
         value = value_snapshot.decoded(coded)
         if path in here and value_snapshot.mark(here[path].get()) != value_snapshot.mark(value):
@@ -199,14 +200,19 @@ def take_over(frame: FrameType | None, coming: dict[str, Any]) -> None:
 
 def variables(frame: FrameType | None) -> Iterator[Variable]:
     """Those that can go along: plain values and containers of them."""
+    for one in every(frame):
+        value = one.get()
+        if _is_small(value) if isinstance(value, torch.Tensor) else _is_plain(value) or isinstance(value, _Container):
+            yield one
+
+
+def every(frame: FrameType | None, also: Iterable[str] = ()) -> Iterator[Variable]:
+    """All variables and attributes; `also` those of these paths that have no value yet."""
     for one in _walk(frame):
         if isinstance(one, _Space):
-            for name, value in list(one.names.items()):
-                if name == "__builtins__":
-                    continue
-                if _is_plain(value) or isinstance(value, (*_Container, torch.Tensor)):
-                    if isinstance(value, torch.Tensor) and not _is_small(value):
-                        continue
+            new = [path[len(one.path) :] for path in also if path.startswith(one.path)]
+            for name in dict.fromkeys([*one.names, *filter(str.isidentifier, new)]):
+                if name != "__builtins__":
                     yield Variable(f"{one.path}{name}", one.holder, name)
 
 
@@ -284,7 +290,7 @@ def _opened(path: str, value: Any) -> _Space | None:
     """What has variables of the script's in it."""
     if isinstance(value, ModuleType) and _OWN_MODULE[value]:
         return _space(f"{value.__name__}:", vars(value), vars(value))
-    return _space(f"{path}.", value, vars(value)) if _OBJECT[type(value)] and hasattr(value, "__dict__") else None
+    return _space(f"{path}.", value, vars(value)) if OWN_CLASS[type(value)] and hasattr(value, "__dict__") else None
 
 
 def _space(path: str, holder: Any, names: dict[str, Any]) -> _Space:
@@ -383,7 +389,7 @@ def _holds(container: Any, before: Any) -> bool:
 OWN_FILE = _Known(is_the_scripts)
 _OWN_MODULE = _Known(lambda module: is_the_scripts(getattr(module, "__file__", None) or ""))
 _SCALAR = _Known(lambda kind: issubclass(kind, _SCALARS))
-_OBJECT = _Known(_are_objects)
+OWN_CLASS = _Known(_are_objects)
 _HOLDERS = (*_Container, torch.Tensor, torch.nn.Module, torch.optim.Optimizer, ModuleType)
-_OPENED = _Known(lambda kind: not _SCALAR[kind] and (issubclass(kind, _HOLDERS) or _OBJECT[kind]))
+_OPENED = _Known(lambda kind: not _SCALAR[kind] and (issubclass(kind, _HOLDERS) or OWN_CLASS[kind]))
 """False for what needs no second look: numbers, and functions and classes, of which a module is full."""

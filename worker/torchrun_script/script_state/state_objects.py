@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from reknit.worker.script import value_snapshot
+from reknit.worker.torchrun_script.late_objects.late_objects import LateObjects
 
 from . import script_variables
 from .array_changes import FirstContents
@@ -46,11 +47,11 @@ class LooseTensors:
 
     Args:
         frame: where the script goes through its batches; as long as it is there.
-        carried: what else goes along.
+        carried, late: what else goes along.
     """
 
-    def __init__(self, frame: FrameType, carried: CarriedValues | None = None) -> None:
-        self._carried = carried
+    def __init__(self, frame: FrameType, carried: CarriedValues | None = None, late: LateObjects | None = None) -> None:
+        self._carried, self._late = carried, late
         self._frame: FrameType | None = frame
         self._first = {path: _Seen(tensor) for path, _, _, tensor in script_variables.large_tensors(frame)}
 
@@ -65,6 +66,10 @@ class LooseTensors:
         here = script_variables.large_tensors(self._frame)
         carried = self._carried and self._carried.state_dict()
         state: dict[str, Any] = {"carried": carried} if carried else {}
+        if self._late is not None and (late := self._late.state_dict(self._frame)):
+            state["late"] = late
+            inside = tuple(path + sign for path in late["variables"] for sign in "./")
+            here = [one for one in here if not one[0].startswith(inside)]
         return state | {
             path: tensor.detach()
             for path, _, _, tensor in here
@@ -75,6 +80,8 @@ class LooseTensors:
         """In place if they fit."""
         if self._carried is not None:
             self._carried.load_state_dict(state.get("carried", {}))
+        if self._late is not None:
+            self._late.load_state_dict(state.get("late", {}), self._frame)
         here = {
             path: (holder, name, tensor) for path, holder, name, tensor in script_variables.large_tensors(self._frame)
         }
