@@ -7,7 +7,7 @@ import builtins
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ from .loops.find_batch_creation import STEERING
 from .loops.loop_steering import Continue, Unshared
 from .ranks import Rank, Ranks
 from .ring_adapter import RingRun
+from .script_state import rank_zero_work
 from .steering import Steering
 
 _ASKS_FOR_GPU = re.compile(r"with CUDA enabled|_cuda_|CUDA driver|CUDA GPUs|accelerator device when none")
@@ -77,6 +78,21 @@ class Processes:
             return self._calls.others(name, effects=False)
         except UsageError:
             return None
+
+    def until_done(self, place: str, loads: bool) -> Iterable[tuple[()]]:
+        """See `find_rank_zero_work`. In a step rank 0 is waited for only if the script `loads` something behind it."""
+        driver, steering = self.driver, self.driver.steering
+        if (
+            steering is None
+            or self._calls is None
+            or not driver.steers
+            or self.scope.turn is not None
+            or steering.comes
+        ):
+            return [()]
+        if not (steering.steps.complete or steering.unopened) or self.size == 1 or (not loads and driver.in_step()):
+            return [()]
+        return rank_zero_work.until_done(self._calls.others(place), self.ranks, place)
 
     def _say(self, steering: Steering) -> None:
         rounds = steering.rounds

@@ -38,7 +38,12 @@ class CallsInRing:
     def me(self) -> int:
         """See `Script`: settled when a call begins, for the time of that call."""
         self._numbers = numbered(self._session.members, self._zero(), self._size) if self._session.members else {}
-        return self._numbers.get(self._session.context.worker, self._number)
+        return self._own_number()
+
+    def _own_number(self) -> int:
+        """Rank 0's replacement is not process 0 while it catches up: what it gave would count for all."""
+        outside = self._number or int(bool(self._numbers) and self._size > 1)
+        return self._numbers.get(self._session.context.worker, outside)
 
     def others(self, name: str, *, effects: bool = True) -> Others:
         """See `Script`, and `SharedCall`.
@@ -66,7 +71,7 @@ class CallsInRing:
             self._place, self._counts = place, Counter()
         count = self._counts[name]
         self._counts[name] += 1
-        me = self._numbers.get(context.worker, self._number)
+        me = self._own_number()
         return SharedCall(self._log, f"{place}/{name}/{count}", step, me=me, size=self._size, effects=effects)
 
     def ranks(self) -> Sequence[int]:

@@ -60,7 +60,7 @@ class _Scope:
             elif isinstance(one, ast.ClassDef):
                 _Scope(None).block(one.body, in_loop=False)
             else:
-                for inner in _blocks(one):
+                for inner in blocks(one):
                     self.block(inner, in_loop=in_loop or isinstance(one, ast.For | ast.While))
 
     def _function(self, body: list[ast.stmt]) -> list[ast.stmt]:
@@ -107,7 +107,7 @@ def _evaluations(body: list[ast.stmt]) -> Iterator[tuple[int, int]]:
     first = 0
     for place, one in enumerate([*body, None]):
         apart = isinstance(one, ast.If) and any(True for _ in _evaluations(one.body))  # one of its own, in there
-        if one is not None and not apart and not _trains(one) and not _leaves([one]):
+        if one is not None and not apart and not _trains(one) and not leaves([one]):
             continue
         run = body[first:place]
         sums = [number for number, part in enumerate(run) if _sums_up(part)]
@@ -157,21 +157,22 @@ def _called(parts: Iterable[ast.AST]) -> Iterator[tuple[str, str]]:
             yield part.func.attr, of.id if isinstance(of, ast.Name) else ""
 
 
-def _leaves(body: Iterable[ast.AST], *, in_loop: bool = False) -> bool:
+def leaves(body: Iterable[ast.AST], *, in_loop: bool = False) -> bool:
     """True if it may go on elsewhere than behind its last statement, or can't stand in a function."""
     for one in body:
         if isinstance(one, ast.Return | ast.Yield | ast.YieldFrom | ast.Await | ast.Global | ast.Nonlocal):
             return True
         if isinstance(one, ast.Break | ast.Continue) and not in_loop:
             return True
-        if not isinstance(one, _Inner) and _leaves(
+        if not isinstance(one, _Inner) and leaves(
             ast.iter_child_nodes(one), in_loop=in_loop or isinstance(one, ast.For | ast.While)
         ):
             return True
     return False
 
 
-def _blocks(one: ast.stmt) -> Iterator[list[ast.stmt]]:
+def blocks(one: ast.AST) -> Iterator[list[ast.stmt]]:
+    """The lists of statements in it."""
     for field in ("body", "orelse", "finalbody"):
         inner = getattr(one, field, None)
         if isinstance(inner, list):

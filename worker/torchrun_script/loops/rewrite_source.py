@@ -36,7 +36,7 @@ import re
 import sys
 from types import CodeType
 
-from . import find_batch_creation, find_rank_shards, gathering_loops, inline_evaluation
+from . import find_batch_creation, find_rank_shards, find_rank_zero_work, gathering_loops, inline_evaluation
 from .find_batch_creation import STEERING
 
 _RANKS = frozenset({"RANK", "LOCAL_RANK"})
@@ -98,6 +98,7 @@ def rewrite(text: str | bytes, file: str, name: str) -> tuple[CodeType, tuple[Lo
     find_rank_shards.mark(tree, name)
     rewriter = _Rewriter(name)
     ast.fix_missing_locations(rewriter.visit(tree))
+    find_rank_zero_work.mark(tree, name)
     return compile(tree, file, "exec", dont_inherit=True), tuple(rewriter.loops)
 
 
