@@ -34,6 +34,7 @@ class Ranks:
         summand: what a rank counts in a sum.
         acted: the script has heard here that it is 0, since this was last set to False.
         changed: it has changed variables where it is.
+        was_zero: at the newest `settle`.
         objects: that the first one has made before training, and this one has not.
         stands_up: called when this worker begins to answer 0: a first one, too, may come after another.
     """
@@ -48,7 +49,7 @@ class Ranks:
         self.acted = self.changed = self._acted_last = False
         self.objects: list[RankZeroObject] = []
         self.stands_up: Callable[[], None] = lambda: None
-        self._has_objects = False
+        self.was_zero = False
 
     @property
     def zero(self) -> bool:
@@ -66,9 +67,9 @@ class Ranks:
     def settle(self) -> None:
         """A step is complete: who stands in for the first one from here on has what that one has."""
         acts = self.zero
-        if acts == self._has_objects:
+        if acts == self.was_zero:
             return
-        self._has_objects = acts
+        self.was_zero = acts
         if acts:
             self.stands_up()
         elif not self.first:
@@ -97,7 +98,7 @@ class Ranks:
         turn = self.turn()
         stands_in = self.stood_in and self._acts() if turn is None else turn == 0
         if made:
-            stands_in = self._has_objects and any(one.has_filled(made) for one in self.objects)
+            stands_in = self.was_zero and any(one.has_filled(made) for one in self.objects)
         if self.first or not stands_in:
             return False
         error = sys.exc_info()[1]

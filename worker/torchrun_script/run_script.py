@@ -54,6 +54,7 @@ class Processes:
         self._process = os.getpid()
         self.scope = CollectiveScope()
         self.ranks.turn, self.ranks.summand = lambda: self.scope.turn, self.scope.summand
+        self.scope.was_zero = lambda: self.ranks.was_zero
         self.driver = Driver(torch.Tensor.backward, self._say, self.scope, self.ranks)
         self.loop, self.round, self.arrived = self.driver.loops.loop, self.driver.loops.round, self.driver.loops.arrived
         self.source, self.draw = self.driver.source, self.driver.draw

@@ -3,11 +3,14 @@
 import copy
 import dataclasses
 import functools
+import os
+import signal
+import time
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from common import Numbers, epochs, kind, make, save
+from common import Numbers, epochs, folder, kind, make, pause, save
 from torch.utils.data import DataLoader, DistributedSampler, default_collate
 
 dist.init_process_group("gloo")
@@ -163,6 +166,50 @@ def summed_up_by_the_caller():
     metered = torch.tensor(losses.total)
     dist.all_reduce(metered)
     return {"returned": returned, "metered": metered}
+
+
+def die_once():
+    if pause and not os.path.exists(f"{folder}/died"):
+        os.mkdir(f"{folder}/died")
+        time.sleep(0.3)  # as a rule the others are past their test for the rank then
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def dies_before_broadcast():
+    for _ in range(epochs):
+        train(loader)
+        loss = torch.zeros(1)
+        if dist.get_rank() == 0:
+            die_once()
+            loss += validate([loader.dataset[:]])
+        dist.broadcast(loss, 0)
+        optimizer.param_groups[0]["lr"] = loss.item() / 10
+
+
+def dies_before_saving():
+    for epoch in range(epochs):
+        for number, (x, y) in enumerate(loader):
+            step(F.cross_entropy(model(x), y))
+            if number == 3:
+                if dist.get_rank() == 0:
+                    die_once()
+                    torch.save(model.state_dict(), f"{folder}/{os.getpid()}")
+                    os.replace(f"{folder}/{os.getpid()}", f"{folder}/snapshot{epoch}")
+                dist.barrier()
+                model.load_state_dict(torch.load(f"{folder}/snapshot{epoch}"))
+
+
+def on_master(call):
+    if dist.get_rank() == 0:
+        call()
+
+
+def dies_in_a_helper():
+    for _ in range(epochs):
+        dist.barrier()
+        train(loader)
+        on_master(die_once)
+        dist.barrier()
 
 
 more = globals()[kind]() or {}

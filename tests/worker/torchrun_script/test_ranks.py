@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from reknit.worker.torchrun_script.loops.rewrite_source import rewrite
 from reknit.worker.torchrun_script.ranks import Ranks
 from reknit.worker.torchrun_script.script_state.rank_zero_objects import RankZeroObject
 
@@ -87,3 +88,21 @@ def test_a_rank_can_stand_in_a_configuration(monkeypatch: pytest.MonkeyPatch) ->
     assert {type(rank), type(rank == 0)} <= valid
     assert yaml.safe_dump({"rank": rank, "main": rank == 0}) == "main: false\nrank: 2\n"
     assert yaml.dump([rank]) == "- 2\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "marked"),
+    [
+        ("if rank == 0 and better: save()", True),
+        ("if due:\n if utils.is_main_process(): save()", True),
+        ("if RANK in {-1, 0}: stop = test()\nflags = [stop]", True),
+        ("if remaining: schedule.step()", False),
+        ("if rank == 0 or due: schedule.step()", False),
+        ("if rank == 0: save()\nschedule.step()", False),
+        ("if rank == 0: save()\ncount = count + 1", False),
+        ("if rank == 0: ema.update(model)", False),
+    ],
+)
+def test_only_what_may_be_done_twice_is_left_to_the_stand_in(before: str, marked: bool) -> None:
+    code, _ = rewrite(f"{before}\ndist.barrier()", "train.py", "train.py")
+    assert ("until_done" in code.co_names) == marked

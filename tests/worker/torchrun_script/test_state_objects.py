@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +13,8 @@ import numpy as np
 import pytest
 import torch
 
+from reknit.worker.torchrun_script.late_objects import dataset_settings
+from reknit.worker.torchrun_script.late_objects.object_graph import ObjectGraph
 from reknit.worker.torchrun_script.script_state import array_changes, written_pages
 from reknit.worker.torchrun_script.script_state.array_changes import FirstContents
 from reknit.worker.torchrun_script.script_state.state_objects import LooseTensors
@@ -130,3 +134,41 @@ def test_a_read_only_file_is_never_hashed(hashed: list[int], tmp_path: Path) -> 
     first = FirstContents(data)
     assert [first.differ_from(one) for one in (data, again, other)] == [False, False, True]
     assert SIZE not in hashed
+
+
+def test_a_module_is_built_with_its_ties_and_with_what_all_have() -> None:
+    theirs, ours, tied = (torch.nn.Linear(2, 2) for _ in range(3))
+    sent = ObjectGraph({"model": theirs}, (), [])
+    number = sent.describe(torch.nn.Sequential(theirs, tied, tied))
+    built = ObjectGraph({"model": ours}, (), sent.nodes).build(number, None)
+    assert built[0] is ours
+    assert built[1] is built[2] is not tied
+    assert torch.equal(built[1].weight, tied.weight)
+
+
+def test_what_cannot_be_built_must_be_there_already() -> None:
+    graph, same = ObjectGraph({}, (), []), functools.partial(os.getenv, "A")
+    number = graph.describe(functools.partial(os.getenv, "A"))
+    with pytest.raises(LookupError, match="partial"):
+        graph.build(number, functools.partial(os.getenv, "B"))
+    assert graph.build(number, same) is same
+
+
+@pytest.mark.parametrize("name", ["subprocess:Popen", "os:system", "torch.nn.modules.module:torch.fx.GraphModule"])
+def test_a_state_cannot_name_any_class(name: str) -> None:
+    with pytest.raises(LookupError):
+        ObjectGraph({}, (), [["object", name, 1], ["container", "dict", None]]).build(0, None)
+
+
+def test_what_reading_a_dataset_writes_is_no_setting() -> None:
+    class Files:
+        def __init__(self) -> None:
+            self.size, self.opened = 32, -1
+
+        def __getitem__(self, number: int) -> None:
+            self._open(number)
+
+        def _open(self, number: int) -> None:
+            self.opened = number
+
+    assert [one.name for one in dataset_settings.settings(Files())] == ["size"]

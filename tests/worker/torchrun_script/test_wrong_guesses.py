@@ -53,6 +53,15 @@ SAID = {
     "optimizer_anew": "no worker can join or be replaced",
     "in_a_library": "calls: [1, 2, 3, 4]",
 }
+SERVED += ["loader_anew", "summed_up_by_the_caller"]
+GOES_ALONG += ["objects_made_late", "counts_in_odd_places", "loader_anew"]
+REFUSED |= {
+    "batch_size_grows": "has another batch_size than in the first step",
+    "collate_changes": "has another collate_fn than in the first step",
+    "folds": "trains a model that was made after the first step",
+    "sharded_optimizer": "ZeroRedundancyOptimizer can't be served",
+}
+SAID |= {"head_not_wrapped": "head.weight is trained outside of DistributedDataParallel"}
 QUICK = {"running_mean", "prefetcher_counts", "two_loaders", "drawn_from_shard", "evaluates_shard"}
 pytestmark = pytest.mark.timeout(280)
 
@@ -145,6 +154,15 @@ def test_audits_find_what_the_source_does_not_show(place: Place) -> None:
     run = steered_jobs.start(place, "behind_exec", epochs=1, workers=2)
     assert run.wait() != 0, run.shown
     assert "gradient" in run.shown
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["dies_before_broadcast", "dies_before_saving", "dies_in_a_helper"])
+def test_rank_0_dies_while_the_others_wait_for_it(place: Place, kind: str) -> None:
+    run = steered_jobs.start(place, kind, epochs=4, workers=3, pause=1.0)
+    assert run.wait() == 0, run.shown
+    assert set(re.findall(r"(n-\d) died", run.shown)) == {"n-0"}, run.shown
+    steered_jobs.assert_same(steered_jobs.weights(place, kind, 3), steered_jobs.alone(place, kind, epochs=4))
 
 
 @pytest.mark.slow

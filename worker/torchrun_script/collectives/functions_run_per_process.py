@@ -24,6 +24,7 @@ from reknit.core.errors import UsageError
 from reknit.worker.torchrun_script.batches.rank_shards import RankShards
 from reknit.worker.torchrun_script.distributed_model import SteeredModel
 from reknit.worker.torchrun_script.loops.inline_evaluation import NAME
+from reknit.worker.torchrun_script.script_state.rank_zero_work import goes_on_without
 
 from .classify_functions import FunctionKinds
 from .each_rank import EachRank, Ended
@@ -75,6 +76,7 @@ class CollectiveScope:
 
     def __init__(self) -> None:
         self.shards = RankShards()
+        self.was_zero: Callable[[], bool] = lambda: True  # see `Ranks`
         self._joined: Script | None = None
         self._kinds = FunctionKinds()
         self._modules: dict[int, dict[str, Any]] = {}
@@ -368,7 +370,10 @@ class CollectiveScope:
     def _without_function(self, given: Given, needs: frozenset[int]) -> dict[int, Given]:
         """At the script's top, or in a function that goes on to train: nobody can be run for it."""
         others = self._script.others("")
-        others.give(0, self._script.me(), given)
+        me, of_zero = self._script.me(), self._begun and needs == {0}
+        if of_zero and not (me or self.was_zero() or 0 in others.known(0) or self._script.is_state(given)):
+            goes_on_without(given, others)  # it has become rank 0 too late for what that one computes
+        others.give(0, me, given)
         for call in self._open:
             if call.each is not None:
                 call.each.passed(given)
@@ -376,7 +381,7 @@ class CollectiveScope:
             rank = others.to_run(0, missing)
             if rank is None:
                 others.wait()
-            elif self._script.is_state(given):
+            elif self._script.is_state(given) or (of_zero and goes_on_without(given, others)):
                 others.give(0, rank, dataclasses.replace(given, wanted=True))
             elif self._begun and is_for_a_log(given):
                 others.give(0, rank, given)

@@ -16,10 +16,9 @@ from reknit.worker.torchrun_script.ranks import Ranks
 def until_done(others: Others, ranks: Ranks, place: str) -> Iterator[tuple[()]]:
     """Yield for the statements that `find_rank_zero_work` has marked; again if rank 0 is lost and we are it now."""
     while True:
-        acts = ranks.zero
         ranks.settle()
         yield ()
-        if acts:
+        if ranks.was_zero:
             others.give(0, 0, Given("barrier", (), place))
             others.done()
             return
