@@ -123,7 +123,9 @@ def collate_changes():
 def folds():
     for _ in range(epochs):
         model = make()[0]
-        train(loader, model, torch.optim.SGD(model.parameters(), lr=0.1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for _ in range(2):
+            train(loader, model, optimizer)
 
 
 def sharded_optimizer():

@@ -125,6 +125,7 @@ def test_goes_along(place: Place, kind: str) -> None:
     until(lambda: is_past(joined + 8), "its steps", steered_jobs.PATIENCE)
     run.signal(signal.SIGINT)
     assert run.wait() == 130, run.shown
+    assert "refused" not in run.shown
     epochs = steered_jobs.committed(place, job) // 6 + 3
     again = steered_jobs.start(place, kind, epochs=epochs, workers=2, flags=("--resume",))
     assert again.wait() == 0, again.shown

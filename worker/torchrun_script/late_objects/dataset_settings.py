@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import FunctionType
 from typing import Any
 
@@ -18,8 +18,12 @@ _FEW = 64
 _DEEPEST = 4
 
 
-def settings(dataset: Any, path: str = "the dataset", depth: int = 0) -> Iterator[Variable]:
-    """Yield its attributes that are plain or callable, and those of the datasets in it; none that reading writes."""
+def settings(dataset: Any, also: Iterable[str] = (), path: str = "the dataset", depth: int = 0) -> Iterator[Variable]:
+    """Yield its attributes that are plain or callable, and those of the datasets in it; none that reading writes.
+
+    Those of the paths in `also` are yielded even if they have no value yet.
+    """
+    yield from (Variable(one, dataset, one[len(path) + 1 :]) for one in also if one.rpartition(".")[0] == path)
     kind: Any = type(dataset)
     for name, value in list(getattr(dataset, "__dict__", {}).items()) if depth < _DEEPEST else ():
         parts = value if type(value) in (list, tuple) and len(value) <= _FEW else [value]
@@ -29,7 +33,7 @@ def settings(dataset: Any, path: str = "the dataset", depth: int = 0) -> Iterato
             yield Variable(f"{path}.{name}", dataset, name)
         for number, part in enumerate(parts):
             if isinstance(part, Dataset):
-                yield from settings(part, f"{path}.{name}/{number}", depth + 1)
+                yield from settings(part, also, f"{path}.{name}/{number}", depth + 1)
 
 
 @functools.cache

@@ -63,18 +63,19 @@ class LateObjects:
         self._arrived = False
         self._there: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._shapes = {one.shape for _, part in self._modules() for one in part.parameters(False) if one.dim() > 1}
-        self._classes = {type(part) for _, part in self._modules()}
+        self._classes: set[type] = {type(part) for _, part in self._modules()}
         self._classes |= {type(vars(part).get("config")) for _, part in self._modules()}
         variables, settings = list(script_variables.every(frame)), list(dataset_settings.settings(dataset))
         for one in variables + [one for one in settings if not may_build(type(one.get()), self._classes)]:
             if not isinstance(one.get(), (*_CONTAINERS, set, torch.Tensor, np.ndarray, ModuleType)):
                 with contextlib.suppress(TypeError):  # numbers and the like
                     self._there[one.path] = one.get()
+        self._ids = {one.path: id(one.get()) for one in (*variables, *settings)}
         self._first: dict[str, Any] = {one.path: self._form(one.get()) for one in variables}
         self._first |= {one.path: _marks(one) for one in settings}
 
     def state_dict(self, frame: FrameType | None) -> dict[str, Any]:
-        """Nodes, and for each variable its node and whether the training needs it; empty if there is nothing."""
+        """Nodes, and for each variable its node, whether the training needs it, and whether it was changed in place."""
         if self._coming:  # on its way the script makes what the others have left behind
             return self._coming
         found = [(one, self._needs(one)) for one in script_variables.every(frame) if self._is_late(one)]
@@ -83,7 +84,10 @@ class LateObjects:
         if not found:
             return {}
         graph = ObjectGraph(self._shared(), self._classes, [])
-        return {"nodes": graph.nodes, "variables": {one.path: [graph.describe(one.get()), need] for one, need in found}}
+        variables = {
+            one.path: [graph.describe(one.get()), need, self._ids.get(one.path) == id(one.get())] for one, need in found
+        }
+        return {"nodes": graph.nodes, "variables": variables}
 
     def load_state_dict(self, state: dict[str, Any], frame: FrameType | None) -> None:
         """Put in place what can be: the script may need it on its way to the others."""
@@ -108,11 +112,9 @@ class LateObjects:
         graph, failed = ObjectGraph(self._shared(), self._classes, state["nodes"]), {}
         here = {one.path: one for one in script_variables.every(frame, also=state["variables"])}
         # a dataset that is told its epoch must not believe that it is there already
-        for one in dataset_settings.settings(self._dataset) if self._arrived else ():
-            names = [path.rpartition(".") for path in state["variables"]]
-            beside = [(of, name) for of, _, name in names if of == one.path.rpartition(".")[0]]
-            here |= {f"{of}.{name}": Variable(f"{of}.{name}", one.holder, name) for of, name in beside}
-        for path, (number, _) in state["variables"].items():
+        if self._arrived:
+            here |= {one.path: one for one in dataset_settings.settings(self._dataset, also=state["variables"])}
+        for path, (number, _, in_place) in state["variables"].items():
             if path not in here:
                 continue
             was = here[path].get()
@@ -123,7 +125,7 @@ class LateObjects:
                     failed[path] = str(error.args[0])
                 continue
             self._first[path] = _TAKEN
-            if type(was) is type(value) and isinstance(was, list | dict | collections.deque) and was is not value:
+            if in_place and type(was) is type(value) and isinstance(was, list | dict | collections.deque):
                 was.clear()  # others may hold it, too
                 was.update(value) if isinstance(was, dict) else was.extend(value)
             else:

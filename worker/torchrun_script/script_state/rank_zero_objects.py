@@ -44,7 +44,7 @@ class RankZeroObject:
 
     def has_filled(self, name: str) -> bool:
         """True if this variable was None when it was taken."""
-        return any(one == name and was is None for one, was in zip(self._names, self._elsewhere or (), strict=False))
+        return any(one == name and was is None for one, was in zip(self.names, self._elsewhere or (), strict=False))
 
     def _swap(self) -> None:
         assert self._elsewhere is not None
