@@ -111,6 +111,7 @@ class Steering:
         self.steps.next_step()
         self._carried.first_step(self.steps.number)
         coming = self._own.coming
+        self._made_late.expect(coming.late if coming else b"", at.frame)
         # an iterator of the script's has begun already: it must begin anew, with the others' values
         anew = at.loop is not None and at.loop.own is not None and self.steps.number > 0
         away, self._seeking = seek(self._loops.around(at.frame), coming, self.rounds.loop, anew=anew)
@@ -137,7 +138,7 @@ class Steering:
         if self._ranks.first:
             coming = dataclasses.replace(coming, variables=coming.variables | coming.zero, zero={})
         script_variables.take_over(at.frame, coming.variables)
-        if why := self._made_late.arrive(at.frame):
+        if why := self._made_late.arrive(coming.late, at.frame):
             self._run.refuse(why)
         self._zero.hear(coming.zero, None, at.frame)
         run, step = self._run, self.steps.number
@@ -378,7 +379,8 @@ class Steering:
         loops = self._outer if self._ended else self._place_of_loops()
         with script_variables.as_it_was(self._kept, self._frame):
             variables, zero = script_variables.export(self._frame, self._first), self._zero.now(self._frame)
-        return ScriptPlace(loops, variables, zero, self._kept is not None, self._since, self._forward.cycles)
+            late = self._made_late.export(self._frame)
+        return ScriptPlace(loops, variables, zero, self._kept is not None, self._since, self._forward.cycles, late=late)
 
     def _place_of_loops(self) -> tuple[Position, ...]:
         around = self._loops.around(self._frame)

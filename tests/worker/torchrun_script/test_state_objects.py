@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from reknit.worker.torchrun_script.late_objects import dataset_settings
+from reknit.worker.torchrun_script.late_objects.late_objects import LateObjects
 from reknit.worker.torchrun_script.late_objects.object_graph import ObjectGraph
 from reknit.worker.torchrun_script.script_state import array_changes, written_pages
 from reknit.worker.torchrun_script.script_state.array_changes import FirstContents
@@ -172,3 +173,16 @@ def test_what_reading_a_dataset_writes_is_no_setting() -> None:
             self.opened = number
 
     assert [one.name for one in dataset_settings.settings(Files())] == ["size"]
+
+
+def test_what_rank_0_gathers_to_save_is_not_in_the_state_that_all_write_together() -> None:
+    model, frame = torch.nn.Linear(20, 20), sys._getframe()
+    optimizer = torch.optim.Adam(model.parameters())
+    late = LateObjects(frame, {"model": model, "optimizer": optimizer}, None, lambda _: False)
+    loose = LooseTensors(frame, late=late)
+    model.weight.sum().backward()
+    optimizer.step()
+    _saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+    _best = {"weight": model.weight.detach().clone()}
+    assert not loose.state_dict()
+    assert b"_best" in late.export(frame)

@@ -1,7 +1,8 @@
 """What the script has made or replaced since its first step: an average, the best model, another loss or schedule.
 
 A worker that comes later leaves out the epochs in which that happened, so it builds them from the state
-(`object_graph`). They are sought only when the state is asked for.
+(`object_graph`). They are sought only when the state is asked for. They go with the script's variables, not with
+what is tracked: several workers write a checkpoint of that together, and rank 0 may have objects that others have not.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from reknit.worker.data.loader import dataset_changes
 from reknit.worker.process import script_misuse
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable
 from reknit.worker.script.value_snapshot import SCALARS
+from reknit.worker.state.value_bytes import from_bytes, to_bytes
 from reknit.worker.torchrun_script.script_state import script_variables
 
 from . import dataset_settings
@@ -74,7 +76,7 @@ class LateObjects:
         self._first: dict[str, Any] = {one.path: self._form(one.get()) for one in variables}
         self._first |= {one.path: _marks(one) for one in settings}
 
-    def state_dict(self, frame: FrameType | None) -> dict[str, Any]:
+    def _state(self, frame: FrameType | None) -> dict[str, Any]:
         """Nodes, and for each variable its node, whether the training needs it, and whether it was changed in place."""
         if self._coming:  # on its way the script makes what the others have left behind
             return self._coming
@@ -89,14 +91,25 @@ class LateObjects:
         }
         return {"nodes": graph.nodes, "variables": variables}
 
-    def load_state_dict(self, state: dict[str, Any], frame: FrameType | None) -> None:
-        """Put in place what can be: the script may need it on its way to the others."""
-        self._coming = {} if self._arrived else state
-        self._put(state, frame)
+    def export(self, frame: FrameType | None) -> bytes:
+        """For a worker that comes later, or a checkpoint; empty if there is nothing."""
+        state = self._state(frame)
+        return to_bytes(state, "what the script has made in mid training") if state else b""
 
-    def arrive(self, frame: FrameType) -> str:
+    def covers(self, frame: FrameType | None) -> Callable[[str, torch.Tensor], bool]:
+        """Tells of a tensor at a path whether it is exported here, or is only a view of what is tracked."""
+        inside = tuple(one.path + sign for one in script_variables.every(frame) if self._is_late(one) for sign in "./")
+        views = {key_of(one) for one in self._shared().values()} | self._of_optimizers()
+        return lambda path, tensor: path.startswith(inside) or key_of(tensor) in views
+
+    def expect(self, data: bytes, frame: FrameType | None) -> None:
+        """Put in place what can be: the script may need it on its way to the others."""
+        self._coming = from_bytes(data) if data else {}
+        self._put(self._coming, frame)
+
+    def arrive(self, data: bytes, frame: FrameType) -> str:
         """The script is where the others are. Returns why it cannot train as they do; empty if it can."""
-        state, self._coming, self._arrived = self._coming, {}, True
+        state, self._coming, self._arrived = from_bytes(data) if data else {}, {}, True
         for path, part in self._put(state, frame).items():
             text = f"{path} was made in mid training, and a worker that comes later cannot make {part} for it"
             text += ": make it before the loop, or at the beginning of each epoch"
@@ -174,9 +187,12 @@ class LateObjects:
 
     def _is_an_optimizers(self, value: Any) -> bool:
         """True for what the script has gathered to save it, which would be in the state twice."""
-        optimizers = [one for one in self._tracked.values() if isinstance(one, torch.optim.Optimizer)]
-        theirs = {key_of(part) for one in optimizers for part in _parts(one.state) if isinstance(part, torch.Tensor)}
+        theirs = self._of_optimizers()
         return any(key_of(part) in theirs for part in _parts(value))
+
+    def _of_optimizers(self) -> set[object]:
+        optimizers = [one for one in self._tracked.values() if isinstance(one, torch.optim.Optimizer)]
+        return {key_of(part) for one in optimizers for part in _parts(one.state) if isinstance(part, torch.Tensor)}
 
     def _modules(self) -> Iterator[tuple[str, torch.nn.Module]]:
         for name, root in self._tracked.items():

@@ -29,6 +29,7 @@ class ScriptPlace:
         since: step with which the loop over the batches began, which may last for several epochs; -1: it begins anew.
         cycles: see `FastForward`.
         probe: see `DrawPlace.probe`.
+        late: see `LateObjects`.
     """
 
     loops: tuple[Position, ...]
@@ -38,12 +39,13 @@ class ScriptPlace:
     since: int = -1
     cycles: bool = False
     probe: int = 0
+    late: bytes = b""
 
 
 def pack(place: ScriptPlace) -> bytes:
     """Bytes for the way."""
     loops = [[one.loop, one.count, one.value, one.done] for one in place.loops]
-    iterator = [place.begun, place.since, place.cycles, place.probe]
+    iterator = [place.begun, place.since, place.cycles, place.probe, place.late]
     return msgpack_codec.pack({"loops": loops, "variables": place.variables, "zero": place.zero, "iterator": iterator})
 
 

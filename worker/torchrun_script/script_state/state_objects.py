@@ -47,7 +47,8 @@ class LooseTensors:
 
     Args:
         frame: where the script goes through its batches; as long as it is there.
-        carried, late: what else goes along.
+        carried: what else goes along.
+        late: what goes along in another way.
     """
 
     def __init__(self, frame: FrameType, carried: CarriedValues | None = None, late: LateObjects | None = None) -> None:
@@ -66,10 +67,9 @@ class LooseTensors:
         here = script_variables.large_tensors(self._frame)
         carried = self._carried and self._carried.state_dict()
         state: dict[str, Any] = {"carried": carried} if carried else {}
-        if self._late is not None and (late := self._late.state_dict(self._frame)):
-            state["late"] = late
-            inside = tuple(path + sign for path in late["variables"] for sign in "./")
-            here = [one for one in here if not one[0].startswith(inside)]
+        if self._late is not None and here:
+            covers = self._late.covers(self._frame)
+            here = [one for one in here if not covers(one[0], one[3])]
         return state | {
             path: tensor.detach()
             for path, _, _, tensor in here
@@ -80,8 +80,6 @@ class LooseTensors:
         """In place if they fit."""
         if self._carried is not None:
             self._carried.load_state_dict(state.get("carried", {}))
-        if self._late is not None:
-            self._late.load_state_dict(state.get("late", {}), self._frame)
         here = {
             path: (holder, name, tensor) for path, holder, name, tensor in script_variables.large_tensors(self._frame)
         }
