@@ -23,6 +23,7 @@ from .cpu_priority import stand_back
 from .peer_connection import Broken
 
 _RETRY = 0.1
+_MOST_HEAD = 1 << 31  # bytes; the script's variables are in it, and may hold a copy of the model
 _PATIENCE = 20.0
 """Seconds that a member may take to come to the step; then another one is asked."""
 _log = log.get("learning")
@@ -136,7 +137,7 @@ class Fetcher:
         ) as sock:
             peer_connection.send(sock, {"at_least": at_least})
             asked = time.monotonic()
-            while "at" in (answer := peer_connection.receive(sock)):
+            while "at" in (answer := peer_connection.receive(sock, _MOST_HEAD)):
                 if time.monotonic() > asked + _PATIENCE:  # a paused run, whose last result others may have
                     raise Broken(f"stands at step {answer['at']}, {at_least} was asked for")
             if "never" in answer:

@@ -30,6 +30,7 @@ _LIBRARIES: tuple[str, ...] = ("torch.nn.modules.", "torch.optim.swa_utils", "to
 _LIBRARIES += ("torchvision.transforms.", "timm.loss.", "timm.data.", "timm.utils.model_ema")
 _CONTAINERS = {kind.__name__: kind for kind in (list, tuple, dict, collections.OrderedDict, collections.deque)}
 _FEW, _DEEPEST = 64, 4
+_MOST_BYTES = 1 << 30  # all nodes travel as one message
 _LEAVES = Encoder(lambda _tensor, _path: 0)
 
 
@@ -84,6 +85,7 @@ class ObjectGraph:
         self._shared, self._classes = shared, classes
         self._names = {key_of(value): name for name, value in reversed(list(shared.items()))}
         self._numbers: dict[int, tuple[int, Any]] = {}
+        self._bytes = 0
         self._built: dict[int, Any] = {}
 
     def describe(self, value: Any) -> int:
@@ -98,12 +100,15 @@ class ObjectGraph:
                 self.nodes[number] = ["opaque", outline(value)]
         return self._numbers[id(value)][0]
 
-    def _node(self, value: Any) -> list[Any]:
+    def _node(self, value: Any) -> list[Any]:  # noqa: PLR0911 - a kind each
         kind = type(value)
         if key_of(value) in self._names:
             return ["shared", self._names[key_of(value)]]
         if isinstance(value, torch.Tensor):
             check_tensor(value, "")
+            self._bytes += value.nbytes
+            if self._bytes > _MOST_BYTES:
+                return ["more than 1 GiB of tensors"]
             return ["tensor", value.detach(), value.is_cpu, kind is torch.nn.Parameter, value.requires_grad]
         if kind in _CONTAINERS.values() or kind is collections.defaultdict:
             parts = [part for pair in value.items() for part in pair] if isinstance(value, dict) else value
