@@ -29,7 +29,6 @@ from .loops.find_batch_creation import STEERING
 from .loops.loop_steering import Continue, Unshared
 from .ranks import Rank, Ranks
 from .ring_adapter import RingRun
-from .script_state import rank_zero_work
 from .steering import Steering
 
 _ASKS_FOR_GPU = re.compile(r"with CUDA enabled|_cuda_|CUDA driver|CUDA GPUs|accelerator device when none")
@@ -93,7 +92,7 @@ class Processes:
             return [()]
         if not (steering.steps.complete or steering.unopened) or self.size == 1 or (not loads and driver.in_step()):
             return [()]
-        return rank_zero_work.until_done(self._calls.others(place), self.ranks, place)
+        return stand_in_values.until_done(self._calls.others(place), self.ranks, place)
 
     def _say(self, steering: Steering) -> None:
         rounds = steering.rounds

@@ -88,7 +88,7 @@ class Steering:
         of_zero = {name.rpartition(".")[2] for one in ranks.objects for name in one.names}
         dataset = None if self.draws_at else self._dataset
         self._made_late = LateObjects(self._frame, self.objects, dataset, self._carried.steers, of_zero)
-        self._loose = LooseTensors(self._frame, self._carried, self._made_late)
+        self._loose = LooseTensors(self._frame, self._carried, self._made_late.covers)
         objects |= {"loose_tensors": self._loose, "left_over": self.left_over}
         steps = run.begin(objects, learned.feed.loader, learned.rounds.rounds, self._own)
         self.steps = RingSteps(run, steps, learned.rounds, spare, asks=learned.asks)

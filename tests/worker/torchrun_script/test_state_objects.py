@@ -179,7 +179,7 @@ def test_what_rank_0_gathers_to_save_is_not_in_the_state_that_all_write_together
     model, frame = torch.nn.Linear(20, 20), sys._getframe()
     optimizer = torch.optim.Adam(model.parameters())
     late = LateObjects(frame, {"model": model, "optimizer": optimizer}, None, lambda _: False)
-    loose = LooseTensors(frame, late=late)
+    loose = LooseTensors(frame, late=late.covers)
     model.weight.sum().backward()
     optimizer.step()
     _saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}

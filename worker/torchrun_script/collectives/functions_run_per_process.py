@@ -24,7 +24,6 @@ from reknit.core.errors import UsageError
 from reknit.worker.torchrun_script.batches.rank_shards import RankShards
 from reknit.worker.torchrun_script.distributed_model import SteeredModel
 from reknit.worker.torchrun_script.loops.inline_evaluation import NAME
-from reknit.worker.torchrun_script.script_state.rank_zero_work import goes_on_without
 
 from .classify_functions import FunctionKinds
 from .each_rank import EachRank, Ended
@@ -33,7 +32,7 @@ from .process_group import Given, place_in_script
 from .process_memory import Memory
 from .reachable_objects import the_scripts
 from .script_interface import Script
-from .stand_in_values import for_a_log, is_for_a_log
+from .stand_in_values import for_a_log, goes_on_without, is_for_a_log
 
 _IDLE = 2
 """Calls in which a function has read no batches, after which it seems to be a small one, called in each step."""

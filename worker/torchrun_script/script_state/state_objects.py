@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import re
 import weakref
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
 import torch
 
 from reknit.worker.script import value_snapshot
-from reknit.worker.torchrun_script.late_objects.late_objects import LateObjects
 
 from . import script_variables
 from .array_changes import FirstContents
 from .carried_values import CarriedValues
 
+_Covers = Callable[[FrameType | None], Callable[[str, torch.Tensor], bool]]
 _NO_NAME = re.compile(r"\W+")
 
 
@@ -48,10 +49,10 @@ class LooseTensors:
     Args:
         frame: where the script goes through its batches; as long as it is there.
         carried: what else goes along.
-        late: what goes along in another way.
+        late: tells what goes along in another way: see `LateObjects.covers`.
     """
 
-    def __init__(self, frame: FrameType, carried: CarriedValues | None = None, late: LateObjects | None = None) -> None:
+    def __init__(self, frame: FrameType, carried: CarriedValues | None = None, late: _Covers | None = None) -> None:
         self._carried, self._late = carried, late
         self._frame: FrameType | None = frame
         self._first = {path: _Seen(tensor) for path, _, _, tensor in script_variables.large_tensors(frame)}
@@ -68,7 +69,7 @@ class LooseTensors:
         carried = self._carried and self._carried.state_dict()
         state: dict[str, Any] = {"carried": carried} if carried else {}
         if self._late is not None and here:
-            covers = self._late.covers(self._frame)
+            covers = self._late(self._frame)
             here = [one for one in here if not covers(one[0], one[3])]
         return state | {
             path: tensor.detach()
