@@ -11,8 +11,10 @@ same and that ends in an error, nobody does what rank 0 would have done this onc
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from reknit.worker.process import script_misuse
@@ -34,7 +36,7 @@ class Ranks:
         summand: what a rank counts in a sum.
         acted: the script has heard here that it is 0, since this was last set to False.
         changed: it has changed variables where it is.
-        was_zero: at the newest `settle`.
+        was_zero: it has what rank 0 has; `late`: not yet at the newest `settle`, so it may have missed its work.
         objects: that the first one has made before training, and this one has not.
         stands_up: called when this worker begins to answer 0: a first one, too, may come after another.
     """
@@ -49,7 +51,9 @@ class Ranks:
         self.acted = self.changed = self._acted_last = False
         self.objects: list[RankZeroObject] = []
         self.stands_up: Callable[[], None] = lambda: None
-        self.was_zero = False
+        self.was_zero = self.late = self._held = False
+        self.between_steps: Callable[[], bool] = lambda: False
+        self._thread = threading.get_ident()
 
     @property
     def zero(self) -> bool:
@@ -57,24 +61,38 @@ class Ranks:
         turn = self.turn()
         if turn is not None:
             return turn == 0
-        acts = self._acts()
+        acts = self.was_zero if self._held else self._acts()
         begins, self._acted_last = acts and not self._acted_last, acts
         self.acted = self.acted or acts
         if begins and not self.first:
             self.stood_in = True
+        if acts and not self.was_zero and threading.get_ident() == self._thread and self.between_steps():
+            self.was_zero = self.late = True  # rank 0 was lost since the last step: its block needs its variables
+            self.stands_up()
         return acts
 
     def settle(self) -> None:
         """A step is complete: who stands in for the first one from here on has what that one has."""
-        acts = self.zero
+        acts, self.late = self.zero, False
         if acts == self.was_zero:
             return
         self.was_zero = acts
         if acts:
             self.stands_up()
-        elif not self.first:
+            return
+        self.acted = self.changed = False  # what is here is not rank 0's any more
+        if not self.first:
             for one in self.objects:
                 one.give_back()
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        """In here it does not change who is 0: work that is begun by halves would be done twice."""
+        before, self._held = self._held, True
+        try:
+            yield
+        finally:
+            self._held = before
 
     def rank(self) -> Rank:
         """Our number, for the script."""

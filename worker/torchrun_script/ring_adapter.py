@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 from torch.utils.data import DataLoader
 
 from reknit.core.errors import RefusedByJob
+from reknit.core.events import Range
 from reknit.core.samples import unknown_number_of_epochs
 from reknit.worker.data.batches import Batches
 from reknit.worker.session.ring_api import Ring, join
@@ -21,9 +22,15 @@ from .batches.script_loader_adapter import SamplerEpoch, Slot, of_steps
 from .script_state.script_place import Travelling
 
 
-@functools.lru_cache(maxsize=1)
-def _first_of_a_node(members: tuple[str, ...]) -> str:
-    return min((one for one in members if one.endswith("-0")), default="")
+@functools.lru_cache(maxsize=2)
+def choose_zero(members: tuple[str, ...], owners: tuple[Range, ...]) -> str:
+    """The first worker of a node, else any, among the members that had slots in the last step (all if none had).
+
+    Workers hear of a new member at different places of the script, but they agree on a step's owners.
+    """
+    busy = {one.worker for one in owners if one.first < one.end}
+    among = [one for one in members if one in busy] or members
+    return min((one for one in among if one.endswith("-0")), default=min(among, default=""))
 
 
 class RingRun:
@@ -107,7 +114,14 @@ class RingRun:
 
     def zero(self) -> str:
         """Id of the worker that is rank 0 now; empty before the first step."""
-        return _first_of_a_node(self.session.members) or self.session.lead
+        running = self.session.running
+        owners = () if running is None else running.replica.owners or running.shared.owners
+        return choose_zero(self.session.members, owners)
+
+    def zero_moves(self) -> bool:
+        """See `ring_interface.Run`."""
+        running = self.session.running
+        return running is not None and self.zero() != choose_zero(self.session.members, running.shared.owners)
 
     def end(self, error: BaseException | None) -> None:
         """The script has ended its part in the run."""

@@ -42,6 +42,9 @@ class Run(Protocol):
     def refuse(self, why: str) -> NoReturn:
         """This worker cannot take part; the others go on."""
 
+    def zero_moves(self) -> bool:
+        """True if another worker will be rank 0 behind the step in flight."""
+
     def rounds_before(self, step: int) -> int:
         """Rounds of the loop between the beginning of its epoch and this step."""
 

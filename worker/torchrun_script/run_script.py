@@ -53,7 +53,7 @@ class Processes:
         self._process = os.getpid()
         self.scope = CollectiveScope()
         self.ranks.turn, self.ranks.summand = lambda: self.scope.turn, self.scope.summand
-        self.scope.was_zero = lambda: self.ranks.was_zero
+        self.scope.was_zero = lambda: self.ranks.was_zero and not self.ranks.late
         self.driver = Driver(torch.Tensor.backward, self._say, self.scope, self.ranks)
         self.loop, self.round, self.arrived = self.driver.loops.loop, self.driver.loops.round, self.driver.loops.arrived
         self.source, self.draw = self.driver.source, self.driver.draw
@@ -92,7 +92,7 @@ class Processes:
             return [()]
         if not (steering.steps.complete or steering.unopened) or self.size == 1 or (not loads and driver.in_step()):
             return [()]
-        return stand_in_values.until_done(self._calls.others(place), self.ranks, place)
+        return steering.until_done(self._calls.others(place), place)
 
     def _say(self, steering: Steering) -> None:
         rounds = steering.rounds

@@ -8,6 +8,7 @@ batches; if not, backward returns when the ring has the mean gradient in `.grad`
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
@@ -15,6 +16,7 @@ import torch
 
 from .batches.batch_feed import Feed
 from .batches.fetched_ahead import FetchedAhead
+from .collectives.each_rank import Others
 from .distributed_model import SteeredModel
 from .late_objects.late_objects import LateObjects
 from .learning import Learned
@@ -24,7 +26,7 @@ from .refusals import loop_errors
 from .ring_interface import Run
 from .ring_steps import RingSteps
 from .script_made_batches import DrawPlace
-from .script_state import iterator_state, script_variables
+from .script_state import iterator_state, rank_zero_work, script_variables
 from .script_state.carried_values import CarriedValues
 from .script_state.fast_forward import FastForward
 from .script_state.leftover_gradients import LeftOver
@@ -94,6 +96,7 @@ class Steering:
         self.steps = RingSteps(run, steps, learned.rounds, spare, asks=learned.asks)
         self._forward = FastForward(run.tracked)
         self.used = True
+        ranks.between_steps = lambda: self.steps.complete and self._kept is None and not self.comes
 
     @property
     def comes(self) -> bool:
@@ -301,13 +304,17 @@ class Steering:
 
     def _tell(self) -> dict[str, Any]:
         """What the others have to know of the script's variables behind this slot."""
-        if not self._zero.due:
+        if not self._ranks.was_zero or not (self._zero.due or (self._ranks.changed and self._run.zero_moves())):
             return {}
         zero = self._zero.export(self._kept, self._frame)
         if not self.rounds.drawn:  # an evaluation comes before the batch: what it found is there next time
             self._late = not self._late
             self._zero.due = self._late
         return zero
+
+    def until_done(self, others: Others, place: str) -> Iterator[tuple[()]]:
+        """See `rank_zero_work`."""
+        return rank_zero_work.until_done(others, self._ranks, place, self._zero, self._frame)
 
     def _repeat_inner(self, frame: FrameType) -> None:
         """Begin with the loop in which the step's batches are worked on: an evaluation may stand before it.

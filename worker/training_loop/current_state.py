@@ -15,7 +15,7 @@ import torch
 from reknit.core.checkpoint.manifest import last_checkpoint_id, measured_checkpoint_id
 from reknit.core.checkpoint.tensor_layout import Layout
 from reknit.core.errors import RefusedByJob, StateError
-from reknit.core.events import CheckpointRestored, WorkerCaughtUp
+from reknit.core.events import CheckpointRestored, Range, WorkerCaughtUp
 from reknit.worker.checkpoint.first_state import Origin
 from reknit.worker.checkpoint.main_thread_copies import Saving
 from reknit.worker.coordination.ledger_queue import Pending
@@ -162,6 +162,11 @@ class Replica:
             checkpoint = measured_checkpoint_id(self._shared.context.run, self.position, last.generation)
             self.saving.take_measured(last, checkpoint, now=begun)
             self.saving.wait()  # the script may change weights before its loop
+
+    @property
+    def owners(self) -> tuple[Range, ...]:
+        """Who has computed the step that was applied here last; empty before the first."""
+        return () if self._last is None else self._last.owners
 
     def _last_committed(self) -> Committed | None:
         """The step after which this state is, None if it was not applied here."""

@@ -188,6 +188,28 @@ def dies_before_broadcast():
         optimizer.param_groups[0]["lr"] = loss.item() / 10
 
 
+def hands_over():
+    """Rank 0 dies right behind its broadcast, and so does its replacement; the next one ends the run."""
+    history, odd = [], 0
+    for epoch in range(epochs):
+        train(loader)
+        stop, dies = torch.zeros(1), False
+        if dist.get_rank() == 0:
+            history.append([epoch, odd, os.getpid()])
+            odd = 1 - odd
+            if os.environ["LOCAL_RANK"] == "0" and [pid for *_, pid in history].count(os.getpid()) == 3:
+                dies = len(os.listdir(folder)) < 2
+                stop += not dies
+        dist.broadcast(stop, 0)
+        if dies and history[-1][-1] == os.getpid():
+            os.mkdir(f"{folder}/{epoch}")
+            time.sleep(0.3)  # as a rule the others have heard it then
+            os.kill(os.getpid(), signal.SIGKILL)
+        if stop.item():
+            break
+    return {"history": history}
+
+
 def dies_before_saving():
     for epoch in range(epochs):
         for number, (x, y) in enumerate(loader):

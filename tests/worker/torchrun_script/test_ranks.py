@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from reknit.core.events import Range
 from reknit.worker.torchrun_script.loops.rewrite_source import rewrite
 from reknit.worker.torchrun_script.ranks import Ranks
+from reknit.worker.torchrun_script.ring_adapter import choose_zero
 from reknit.worker.torchrun_script.script_state.rank_zero_objects import RankZeroObject
 
 
@@ -106,3 +108,17 @@ def test_a_rank_can_stand_in_a_configuration(monkeypatch: pytest.MonkeyPatch) ->
 def test_only_what_may_be_done_twice_is_left_to_the_stand_in(before: str, marked: bool) -> None:
     code, _ = rewrite(f"{before}\ndist.barrier()", "train.py", "train.py")
     assert ("until_done" in code.co_names) == marked
+
+
+@pytest.mark.parametrize(
+    ("members", "busy", "zero"),
+    [
+        ("a-1 a-0", "a-0 a-1", "a-0"),
+        ("a-1 a-0", "a-1", "a-1"),
+        ("a-1 b-0", "a-0 a-1 b-0", "b-0"),
+        ("a-2 a-1", "a-0", "a-1"),
+    ],
+)
+def test_rank_0_has_computed_in_the_last_step(members: str, busy: str, zero: str) -> None:
+    owners = tuple(Range(worker=name, first=slot, end=slot + 1) for slot, name in enumerate(busy.split()))
+    assert choose_zero(tuple(members.split()), owners) == zero

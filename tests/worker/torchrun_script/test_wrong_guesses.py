@@ -167,6 +167,16 @@ def test_rank_0_dies_while_the_others_wait_for_it(place: Place, kind: str) -> No
 
 
 @pytest.mark.slow
+def test_rank_0_is_handed_over_without_a_gap(place: Place) -> None:
+    run = steered_jobs.start(place, "hands_over", epochs=100_000, workers=3, pause=0.2)
+    assert run.wait() == 0, run.shown
+    history = steered_jobs.weights(place, "hands_over", 3)["history"]
+    assert [one[:2] for one in history] == [[epoch, epoch % 2] for epoch in range(len(history))], run.shown
+    assert len({pid for *_, pid in history}) >= 4
+    assert "was lost" not in run.shown
+
+
+@pytest.mark.slow
 def test_files_are_each_workers(place: Place) -> None:
     steered_jobs.start(place, "files", epochs=10_000, workers=2, pause=1.0)
     folder = place.folder / "files-2"

@@ -185,6 +185,8 @@ class SharedCall:
     def to_run(self, number: int, missing: Sequence[int]) -> int | None:
         """See `Others`."""
         heard = self._log.heard(self._call, number, self._size)
+        if self._log.news != self._seen and any(rank in heard for rank in missing):
+            return None  # it has come since `known` was asked
         late = time.monotonic() - self._newest > max(_PATIENCE, 2 * self._took)
         workers = self._workers()
         for rank in missing:

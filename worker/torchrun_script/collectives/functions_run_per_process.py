@@ -368,8 +368,8 @@ class CollectiveScope:
 
     def _without_function(self, given: Given, needs: frozenset[int]) -> dict[int, Given]:
         """At the script's top, or in a function that goes on to train: nobody can be run for it."""
+        me, of_zero = self._script.me(), self._begun and needs == {0}  # first: it settles who the others are
         others = self._script.others("")
-        me, of_zero = self._script.me(), self._begun and needs == {0}
         if of_zero and not (me or self.was_zero() or 0 in others.known(0) or self._script.is_state(given)):
             goes_on_without(given, others)  # it has become rank 0 too late for what that one computes
         others.give(0, me, given)

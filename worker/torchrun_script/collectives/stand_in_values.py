@@ -6,13 +6,11 @@ import functools
 import os
 import signal
 import sys
-from collections.abc import Iterator
 
 from reknit.core.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.script import training_dependency, value_snapshot
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.torchrun_script.ranks import Ranks
 
 from .collective_input_exchange import MOST_BYTES
 from .each_rank import Nobody, Others
@@ -51,21 +49,6 @@ def for_a_log(where: str, what: str, key: str = "") -> None:
 def is_for_a_log(given: Given) -> bool:
     """True for a sum of a few numbers."""
     return given.call.startswith(("all_reduce(", "reduce(")) and sum(one.numel() for one in given.tensors) <= _SMALL
-
-
-def until_done(others: Others, ranks: Ranks, place: str) -> Iterator[tuple[()]]:
-    """Yield for the statements that `find_rank_zero_work` has marked; again if rank 0 is lost and we are it now."""
-    while True:
-        ranks.settle()
-        yield ()
-        if ranks.was_zero:
-            others.give(0, 0, Given("barrier", (), place))
-            others.done()
-            return
-        while 0 not in others.known(0) and not ranks.zero:
-            others.wait()
-        if 0 in others.known(0):
-            return
 
 
 def goes_on_without(given: Given, others: Others) -> bool:

@@ -4,7 +4,7 @@
     dist.barrier()                              if rank == 0: save()
                                             dist.barrier()
 
-Only statements that another process may go through twice are in that loop: see `stand_in_values.until_done`.
+Only statements that another process may go through twice are in that loop: see `rank_zero_work.until_done`.
 """
 
 from __future__ import annotations

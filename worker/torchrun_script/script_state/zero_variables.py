@@ -12,6 +12,8 @@ from collections.abc import Container
 from types import FrameType
 from typing import Any, Protocol
 
+from reknit.core import msgpack_codec
+from reknit.worker.process import script_misuse
 from reknit.worker.script import value_snapshot
 
 from . import script_variables
@@ -48,6 +50,7 @@ class ZeroVariables:
         self._sent = first
         self._told: dict[str, Any] = {}  # from here, in this step
         self._at = self._took = 0.0
+        self._ahead = self._awaited = False  # process 0 has told of the epoch's end already; it has yet to
 
     def look(self, ranks: Ranks, *, begins_epoch: bool) -> None:
         """A step begins: has process 0 changed anything here? That is looked at in each epoch, and now and then."""
@@ -55,6 +58,7 @@ class ZeroVariables:
         changed = ranks.changed and time.perf_counter() - self._at > _SELDOM * self._took
         if changed or (begins_epoch and ranks.acted):
             self.due, ranks.acted, ranks.changed = True, False, False
+        self._awaited, self._ahead = begins_epoch and not self._ahead, False
 
     def export(self, kept: Kept | None, frame: FrameType | None) -> dict[str, Any]:
         """Return what has changed here since the last time, as it was when the round began."""
@@ -65,12 +69,26 @@ class ZeroVariables:
         self._told, self._took = changed, time.perf_counter() - self._at
         return changed
 
+    def export_ahead(self, frame: FrameType, most: int) -> bytes:
+        """Between two steps: the smallest of what has changed, in `most` bytes. The next `export` has all of it."""
+        changed = script_variables.export(frame, self._sent)
+        self._sent = self._sent | dict.fromkeys(changed)
+        parts = sorted(map(msgpack_codec.pack, changed.items()), key=len)
+        while len(data := msgpack_codec.pack(parts)) > most:
+            parts.pop()
+        return data
+
+    def hear_ahead(self, data: bytes, frame: FrameType) -> None:
+        """As `hear`, of what `export_ahead` gave."""
+        self.hear(dict(map(msgpack_codec.unpack, msgpack_codec.unpack(data))), None, frame)
+        self._ahead = True
+
     def hear(self, told: dict[str, Any], kept: Kept | None, frame: FrameType | None) -> None:
         """Process 0 has these values, elsewhere, at the same place of the script."""
         if told == self._told and not self.kept:
             return
         with script_variables.as_it_was(kept, frame):
-            here = _values(frame, told)
+            here, self._awaited = _values(frame, told), False
             for path, coded in told.items():
                 self.kept.pop(path, None)
                 same = path in here and _same(here[path], value_snapshot.decoded(coded))
@@ -89,9 +107,14 @@ class ZeroVariables:
 
     def take_over(self, frame: FrameType | None) -> None:
         """This worker does from now on what process 0 does."""
+        if self.kept and self._awaited:
+            script_misuse.tell("zero", "rank 0 was lost at the end of an epoch: what it alone notes there is missing")
         if self.kept:
             script_variables.take_over(frame, self.now(frame))
             self.kept = {}
+        # the others know these values: one that goes back to what it was here before (a patience) is a change
+        now = script_variables.marks(frame)
+        self._sent = {path: mark for path, mark in self._sent.items() if now.get(path, mark) == mark}
 
 
 def merged(base: Any, theirs: Any, ours: Any) -> Any:

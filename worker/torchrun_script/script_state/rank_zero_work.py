@@ -1,0 +1,38 @@
+"""Rank 0 evaluates or saves, the others wait at a barrier or a broadcast, and it dies: its stand-in does that work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import FrameType
+
+import torch
+
+from reknit.worker.torchrun_script.collectives.collective_input_exchange import MOST_BYTES
+from reknit.worker.torchrun_script.collectives.each_rank import Others
+from reknit.worker.torchrun_script.collectives.process_group import Given
+from reknit.worker.torchrun_script.ranks import Ranks
+
+from .zero_variables import ZeroVariables
+
+
+def until_done(
+    others: Others, ranks: Ranks, place: str, variables: ZeroVariables, frame: FrameType
+) -> Iterator[tuple[()]]:
+    """Yield for the statements that `find_rank_zero_work` has marked; again if rank 0 is lost and we are it now.
+
+    What it has changed there comes with its word that it is done: it may die before its next gradient.
+    """
+    while True:
+        ranks.settle()
+        with ranks.held():
+            yield ()
+        if ranks.was_zero:
+            data = bytearray(variables.export_ahead(frame, MOST_BYTES))
+            others.give(0, 0, Given("barrier", (torch.frombuffer(data, dtype=torch.uint8),), place))
+            others.done()
+            return
+        while 0 not in others.known(0) and not ranks.zero:
+            others.wait()
+        if (done := others.known(0).get(0)) is not None:
+            variables.hear_ahead(done.tensors[0].numpy().tobytes(), frame)
+            return
