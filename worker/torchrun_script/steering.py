@@ -21,18 +21,19 @@ from .distributed_model import SteeredModel
 from .late_objects.late_objects import LateObjects
 from .learning import Learned
 from .loops.loop_steering import DRAW, Around, Loop, Loops, Position, swap
+from .rank_zero import rank_zero_work
+from .rank_zero.zero_variables import ZeroVariables
 from .ranks import Ranks
 from .refusals import loop_errors
 from .ring_interface import Run
 from .ring_steps import RingSteps
 from .script_made_batches import DrawPlace
-from .script_state import iterator_state, rank_zero_work, script_variables
+from .script_state import iterator_state, script_variables
 from .script_state.carried_values import CarriedValues
 from .script_state.fast_forward import FastForward
 from .script_state.leftover_gradients import LeftOver
 from .script_state.script_place import ScriptPlace, Travelling, seek
 from .script_state.state_objects import LooseTensors, name_all
-from .script_state.zero_variables import ZeroVariables
 from .side_effects_only_round import without_trace
 
 

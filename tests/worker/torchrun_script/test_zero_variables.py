@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from reknit.worker.torchrun_script.rank_zero.zero_variables import ZeroVariables, merged
 from reknit.worker.torchrun_script.script_state import script_variables
-from reknit.worker.torchrun_script.script_state.zero_variables import ZeroVariables, merged
 
 
 def running(best: float, steps: int, kept: list[int]) -> FrameType:

@@ -15,9 +15,8 @@ from typing import Any, Protocol
 from reknit.core import msgpack_codec
 from reknit.worker.process import script_misuse
 from reknit.worker.script import value_snapshot
-
-from . import script_variables
-from .script_variables import Kept
+from reknit.worker.torchrun_script.script_state import script_variables
+from reknit.worker.torchrun_script.script_state.script_variables import Kept
 
 _SELDOM = 200
 """In mid epoch it may take one part in so many of the time."""
