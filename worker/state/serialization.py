@@ -167,7 +167,7 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
     def take(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
         hasher.update(f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)};".encode())
-        hasher.update(_raw(tensor).data)
+        hasher.update(raw(tensor).data)
         return 0
 
     for name, tensor in (*tracked.parameters(), *tracked.buffers()):
@@ -244,12 +244,13 @@ def _read(flat: torch.Tensor | None, entry: Entry) -> torch.Tensor:
     return tensor
 
 
-def _raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
+def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
+    """Return the bytes of a tensor, in host memory."""
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     if plain.numel() == 0:
         return np.empty(0, np.uint8)
-    raw: npt.NDArray[np.uint8] = plain.view(-1).view(torch.uint8).numpy()
-    return raw
+    flat: npt.NDArray[np.uint8] = plain.view(-1).view(torch.uint8).numpy()
+    return flat
 
 
 def _check_places(places: dict[str, Place], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:

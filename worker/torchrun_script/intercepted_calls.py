@@ -11,6 +11,7 @@ Only the script's main thread is steered, and nothing that reknit itself calls o
 
 from __future__ import annotations
 
+import functools
 import sys
 import threading
 from collections.abc import Callable
@@ -158,6 +159,15 @@ class Driver:
     def _starts(self, loop: Loop) -> None:
         if self.steering is not None:
             self.steering.starts(loop, sys._getframe(2))  # noqa: SLF001 - the function that it is in
+
+    def left(self, loop: str) -> None:
+        """A loop is over that stands in no other one of its function; see `last_state`."""
+        if loop not in self.loops.training or self.steering is None or self._run is None or not self.steers:
+            return
+        exits = isinstance(sys.exception(), SystemExit | KeyboardInterrupt)  # who is preempted has no time for a copy
+        if not exits and not self.loops.around(sys._getframe(1).f_back):  # noqa: SLF001 - the script's
+            with self._ours:
+                self._run.keep_last(functools.partial(self.steering.place, left=True))
 
     def pull(self, feed: Feed) -> Any:
         """A loader is asked for its next batch.
@@ -322,5 +332,6 @@ class Driver:
                 learned = self._learning.settle()
                 self._places = {name: one for name, one in self._places.items() if one is learned.feed}
                 self.steering = Steering(self.loops, self._run, learned, self.made.objects, self._ranks)
+                self.loops.training = frozenset(one.place.id for one in self.loops.around(learned.at.frame))
                 self._said(self.steering)
                 self.steering.first_step(learned.at)

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NoReturn
 
 from torch.utils.data import DataLoader
 
-from reknit.core.errors import RefusedByJob
+from reknit.core.errors import RefusedByJob, StateError
 from reknit.core.events import Range
 from reknit.core.samples import unknown_number_of_epochs
 from reknit.worker.data.batches import Batches
+from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import Ring, join
+from reknit.worker.state.available_memory import free_memory
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training_loop.step_api import Step
 
 from .batches.iterations_per_step import cut
 from .batches.later_loaders import FirstLoader
 from .batches.script_loader_adapter import SamplerEpoch, Slot, of_steps
-from .script_state.script_place import Travelling
+from .script_state.last_state import LastState
+from .script_state.script_place import ScriptPlace, Travelling
 
 
 @functools.lru_cache(maxsize=2)
@@ -51,6 +55,8 @@ class RingRun:
         self._steps: Iterator[Step] | None = None
         self._rounds = self._batch = 1
         self._place: Callable[[Any], Any] = lambda batch: batch
+        self._own: Travelling | None = None
+        self._last: dict[int, tuple[LastState, ScriptPlace]] = {}  # at most one, by the steps before it
 
     @property
     def tracked(self) -> Tracked:
@@ -74,7 +80,7 @@ class RingRun:
         self._first = FirstLoader(loader) if isinstance(loader, DataLoader) else None
         self._ring.track(**objects, sampler=self._sampler)
         self._rounds, self._batch = rounds, slots.batch
-        self._place = slots.place
+        self._place, self._own = slots.place, own
         self._batches = slots.batches(size=self.size, epochs=unknown_number_of_epochs.EPOCHS)
         self._steps = self.session.run(self._batches, own)
         return self._steps
@@ -89,6 +95,23 @@ class RingRun:
         assert self.session.running is not None
         self.session.running.shared.refuse(why)
         raise RefusedByJob(why)
+
+    def keep_last(self, place: Callable[[], ScriptPlace]) -> None:
+        """See `ring_interface.Run`."""
+        run = self.session.running
+        if run is None or run.over or run.slots.slot >= 0 or run.replica.position in self._last:
+            return
+        self._last.clear()
+        free = free_memory() // max(1, self.session.context.nproc_per_node)
+        try:
+            with contextlib.suppress(StateError):  # that there are no checkpoints was said when the run began
+                self._last[run.replica.position] = LastState(self.tracked, free), place()
+        except MemoryError:
+            script_misuse.tell(
+                "last_state",
+                "no memory for a copy of the state after training: what the script changes in it before "
+                "destroy_process_group() must be the same in all processes, and is in the last checkpoint",
+            )
 
     def rounds_before(self, step: int) -> int:
         """See `ring_interface.Run`."""
@@ -128,6 +151,11 @@ class RingRun:
         self.ended = True
         if isinstance(self._steps, Generator):
             self._steps.close()
-        self._ring.__exit__(
-            None if error is None else type(error), error, None if error is None else error.__traceback__
-        )
+        with contextlib.ExitStack() as stack:
+            run = self.session.running
+            if run is not None and self._own is not None and run.replica.position in self._last:
+                state, self._own.last = self._last.pop(run.replica.position)
+                stack.enter_context(state.in_place())
+            self._ring.__exit__(
+                None if error is None else type(error), error, None if error is None else error.__traceback__
+            )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, Protocol
 
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training_loop.step_api import Step
 
-from .script_state.script_place import Travelling
+from .script_state.script_place import ScriptPlace, Travelling
 
 
 class Run(Protocol):
@@ -44,6 +44,9 @@ class Run(Protocol):
 
     def zero_moves(self) -> bool:
         """True if another worker will be rank 0 behind the step in flight."""
+
+    def keep_last(self, place: Callable[[], ScriptPlace]) -> None:
+        """The script has left its training loop: unless another step follows, the run ends with the state of now."""
 
     def rounds_before(self, step: int) -> int:
         """Rounds of the loop between the beginning of its epoch and this step."""

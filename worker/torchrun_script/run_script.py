@@ -57,7 +57,7 @@ class Processes:
         self.driver = Driver(torch.Tensor.backward, self._say, self.scope, self.ranks)
         self.loop, self.round, self.arrived = self.driver.loops.loop, self.driver.loops.round, self.driver.loops.arrived
         self.source, self.draw = self.driver.source, self.driver.draw
-        self.current, self.ahead = self.driver.current, self.driver.ahead
+        self.current, self.ahead, self.left = self.driver.current, self.driver.ahead, self.driver.left
         self.stands_in, self.changes, self.function = self.ranks.stands_in, self.ranks.changes, self.scope.function
         self.zero_makes, self.shard, self.may_save = self.driver.zero_makes, self.driver.shard, self.ranks.may_save
         self.shares: Callable[..., Unshared] = Unshared

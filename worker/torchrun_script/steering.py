@@ -72,7 +72,7 @@ class Steering:
             learned.at, learned.source, size=run.size, draws=isinstance(learned.feed, DrawPlace)
         )
         self._reads = iterator_state.reads_batch(self._loop, learned.source.chain, learned.given.values())
-        self._own = Travelling(self._place, learned.feed if isinstance(learned.feed, DrawPlace) else None)
+        self._own = Travelling(self.place, learned.feed if isinstance(learned.feed, DrawPlace) else None)
         self._kept: script_variables.Kept | None = None
         self._pulled: Any = None
         self.unopened = False
@@ -382,9 +382,9 @@ class Steering:
         elif self._outer and self._outer[-1].loop == self.rounds.loop:  # a round for each step
             self._outer = (*self._outer[:-1], dataclasses.replace(self._outer[-1], done=True))
 
-    def _place(self) -> ScriptPlace:
-        """Where the script is."""
-        loops = self._outer if self._ended else self._place_of_loops()
+    def place(self, *, left: bool = False) -> ScriptPlace:
+        """Where the script is; where it was last if it has `left` its loops."""
+        loops = self._outer if self._ended or left else self._place_of_loops()
         with script_variables.as_it_was(self._kept, self._frame):
             variables, zero = script_variables.export(self._frame, self._first), self._zero.now(self._frame)
             late = self._made_late.export(self._frame)

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from reknit.core.errors import UsageError
 from reknit.core.settings.child_process_env import WORKER
 from reknit.lightning import Trainer
+from reknit.worker.frameworks.lightning import csv_writer
 
 
 def points(count: int, seed: int) -> TensorDataset:
@@ -104,6 +105,18 @@ def compare(ours: Any, theirs: Any) -> None:
             rows.append([{k: float(v) for k, v in row.items() if v} for row in csv.DictReader(file)])
     assert rows[0] == [pytest.approx(row, rel=1e-4) for row in rows[1]]
     assert (ours.global_step, ours.current_epoch) == (theirs.global_step, theirs.current_epoch)
+
+
+def test_workers_that_write_in_turns_keep_all_rows_of_their_run(tmp_path: Path) -> None:
+    older, first, second = (CSVLogger(tmp_path, version=0, flush_logs_every_n_steps=1) for _ in range(3))
+    older.log_metrics({"old": 9}, 0)
+    csv_writer.keep_rows([first])
+    csv_writer.begin_run([first])
+    first.log_metrics({"b": 1}, 0)
+    csv_writer.keep_rows([second])
+    second.log_metrics({"a": 2}, 1)
+    first.log_metrics({"b": 3}, 2)
+    assert Path(first.log_dir, "metrics.csv").read_text().split() == ["a,b,step", ",1,0", "2,,1", ",3,2"]
 
 
 def test_a_worker_that_is_asked_to_leave_finishes_its_validation(

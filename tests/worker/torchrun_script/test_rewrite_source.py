@@ -44,6 +44,9 @@ class Steering:
     def function(self, function: Any) -> Any:
         return function
 
+    def left(self, loop: str) -> None:
+        pass
+
     def changes(self) -> None:
         self.changed += 1
 

@@ -6,6 +6,8 @@ import random
 import signal
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from support import steered_jobs
 from support.launchers import Place
@@ -43,6 +45,25 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
     assert killed
     steered_jobs.assert_same(calm, steered_jobs.weights(place, kind, 3))
     assert place.json("ledger", "verify", "--job", f"{kind}3")["ok"]
+
+
+@pytest.mark.slow
+def test_a_run_goes_on_from_its_last_step_whatever_the_script_did_after_training(place: Place) -> None:
+    for epochs in (2, 4):
+        run = steered_jobs.start(place, "exports", epochs=epochs, workers=2)
+        assert run.wait() == 0, run.shown
+    assert "from step 12" in run.shown
+    saved = steered_jobs.weights(place, "exports", 2)
+    steered_jobs.assert_same(saved["model"]["bias"], torch.full((12,), 7.0).half())
+    steered_jobs.assert_same(steered_jobs.alone(place, "exports", epochs=4), saved)
+
+
+def test_weights_that_process_0_loads_when_it_stops_early_are_not_the_runs(place: Place) -> None:
+    run = steered_jobs.start(place, "stops_early", epochs=2, workers=2)
+    assert run.wait() == 0, run.shown
+    file = place.folder / "last.safetensors"
+    place.call("checkpoints", "export", "--job", "stops_early2", "--to", str(file))
+    steered_jobs.assert_same(steered_jobs.weights(place, "stops_early", 2)["model"], load_file(file))
 
 
 def test_what_process_0_has_made_is_with_who_stands_in_for_it(place: Place) -> None:

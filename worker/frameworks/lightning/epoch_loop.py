@@ -29,7 +29,7 @@ from reknit.worker.process.failure import Interrupted
 from reknit.worker.session.ring_api import Ring
 from reknit.worker.training_loop.step_api import Step
 
-from . import unsupported_options
+from . import csv_writer, unsupported_options
 from .logged_values import LoggedValues, in_hook
 from .metric_buffers import MetricBuffers
 from .strategy import RingStrategy
@@ -154,6 +154,8 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         if strategy.lead != self.ring.lead:
             strategy.be_lead(lead=self.ring.lead)
             self._show_progress()
+            if strategy.lead and step.index == 0:
+                csv_writer.begin_run(self.trainer.loggers)
         return step
 
     def _begin(self) -> None:

@@ -15,7 +15,7 @@ from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_e
 from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import join
 
-from . import unsupported_options
+from . import csv_writer, unsupported_options
 from .epoch_loop import RingEpochLoop, Stopped
 from .strategy import RingStrategy
 
@@ -54,6 +54,7 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
             for logger in self.loggers if context is not None else ():
                 if getattr(logger, "_version", "") is None:  # it would take the next free number, each worker another
                     logger._version = ring.run  # noqa: SLF001 - a parameter of each of them, and no property
+            csv_writer.keep_rows(self.loggers if context is not None else ())
             try:
                 super().fit(model, *args, **options)
             except Stopped as error:

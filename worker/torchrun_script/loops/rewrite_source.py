@@ -36,7 +36,7 @@ import re
 import sys
 from types import CodeType
 
-from . import find_batch_creation, find_rank_shards, find_rank_zero_work, gathering_loops, inline_evaluation
+from . import find_batch_creation, find_rank_shards, find_rank_zero_work, gathering_loops, inline_evaluation, loop_exit
 from .find_batch_creation import STEERING
 
 _RANKS = frozenset({"RANK", "LOCAL_RANK"})
@@ -147,7 +147,7 @@ class _Rewriter(ast.NodeTransformer):
         self._visit_body(node)
         node.iter = ast.copy_location(_call("loop", node.iter, ast.Constant(place.id)), node.iter)
         node.body = [_guarded(node.body, place.id, node)]
-        return node
+        return self._with_exit(node, place)
 
     def visit_While(self, node: ast.While) -> ast.AST:
         if not _calls(node.body):
@@ -157,7 +157,11 @@ class _Rewriter(ast.NodeTransformer):
         self._visit_body(node)
         begin = ast.copy_location(ast.Expr(_call("round", ast.Constant(place.id))), node)
         node.body = [_guarded([begin, *node.body], place.id, node)]
-        return node
+        return self._with_exit(node, place)
+
+    def _with_exit(self, node: ast.For | ast.While, place: LoopPlace) -> ast.AST:
+        inner = self._loops_around or getattr(self._scope, "name", "") == "forward"
+        return node if inner else loop_exit.reported(node, place.id)
 
     def _visit_body(self, node: ast.For | ast.While) -> None:
         self._loops_around += 1

@@ -104,12 +104,14 @@ class Travelling(OwnVariables):
 
     Attributes:
         coming: where the script has to go on, since another worker's state, or a checkpoint's, was taken over.
+        last: has the values that the run ends with; see `last_state`.
     """
 
     def __init__(self, now: Callable[[], ScriptPlace], draws: Draws | None = None) -> None:
         super().__init__({}, dict)
         self._now, self._draws = now, draws
         self.coming: ScriptPlace | None = None
+        self.last: ScriptPlace | None = None
 
     def begin(self, frame: FrameType | None) -> None:
         """Nothing to look through: all plain values go along."""
@@ -142,7 +144,10 @@ class Travelling(OwnVariables):
 
     def export(self) -> bytes:
         """For a worker that begins in this step."""
-        return pack(dataclasses.replace(self._now(), probe=self._draws.probe() if self._draws else 0))
+        now = self._now()
+        if self.last is not None:
+            now = dataclasses.replace(self.last, loops=now.loops, since=now.since)
+        return pack(dataclasses.replace(now, probe=self._draws.probe() if self._draws else 0))
 
     def export_before(self) -> bytes:
         """For a checkpoint."""

@@ -72,7 +72,9 @@ class Proof:
                 f"  {self.steps}{of} steps, {samples}"
                 f"{counted(self.generations, 'generation')}, {counted(self.computed_again, 'slot')} computed again"
             )
-        if self.rollbacks:
+        if self.rollbacks and not self.lost_steps:
+            lines.append(f"  resumed from a checkpoint {counted(self.rollbacks, 'time')}, no recorded step was lost")
+        elif self.rollbacks:
             lines.append(
                 f"  {counted(self.rollbacks, 'rollback')} to a checkpoint: "
                 f"{counted(self.lost_steps, 'recorded step')} done a second time, the first time does not count"
