@@ -26,7 +26,7 @@ def exports():
         sampler.set_epoch(done)
         train(model, loader, optimizer)
         scheduler.step()
-        done += 1
+        done += 1  # noqa: SIM113 - a variable that a resumed run needs
     last, done = copy.deepcopy(model.module.state_dict()), 0
     for one, state in zip((model, optimizer, scheduler), first, strict=True):
         one.load_state_dict(state)

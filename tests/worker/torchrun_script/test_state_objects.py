@@ -13,11 +13,14 @@ import numpy as np
 import pytest
 import torch
 
+from reknit.worker.state import serialization
+from reknit.worker.state.tracked import Tracked
 from reknit.worker.torchrun_script.late_objects import dataset_settings
 from reknit.worker.torchrun_script.late_objects.late_objects import LateObjects
 from reknit.worker.torchrun_script.late_objects.object_graph import ObjectGraph
 from reknit.worker.torchrun_script.script_state import array_changes, written_pages
 from reknit.worker.torchrun_script.script_state.array_changes import FirstContents
+from reknit.worker.torchrun_script.script_state.last_state import LastState
 from reknit.worker.torchrun_script.script_state.state_objects import LooseTensors
 
 SIZE = (1 << 24) + 5
@@ -186,3 +189,21 @@ def test_what_rank_0_gathers_to_save_is_not_in_the_state_that_all_write_together
     _best = {"weight": model.weight.detach().clone()}
     assert not loose.state_dict()
     assert b"_best" in late.export(frame)
+
+
+def test_the_last_state_is_put_in_place_and_the_script_gets_its_own_back() -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 1))
+    optimizer = torch.optim.Adam(model.parameters())
+    model(torch.randn(3, 2)).sum().backward()
+    optimizer.step()
+    tracked = Tracked(model=model, optimizer=optimizer)
+    with pytest.raises(MemoryError):
+        LastState(tracked, 8)
+    trained, last = serialization.digest(tracked), LastState(tracked, 1 << 20)
+    optimizer.step()
+    model[2] = torch.nn.Identity()
+    model.half()
+    converted = serialization.digest(tracked)
+    with last.in_place():
+        assert serialization.digest(tracked) == trained
+    assert serialization.digest(tracked) == converted != trained

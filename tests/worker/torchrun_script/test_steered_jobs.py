@@ -32,7 +32,7 @@ def test_killed_interrupted_and_gone_on_with_the_weights_are_those_of_the_calm_r
     assert again.wait() == 0, again.shown
     assert f"from step {before}" in again.shown
     steered_jobs.assert_same(calm, steered_jobs.weights(place, "spawned", 2))
-    assert place.json("ledger", "verify", "--job", "spawned2")["ok"]
+    assert "no recorded step was lost" in place.call("ledger", "verify", "--job", "spawned2").shown
 
 
 @pytest.mark.slow
@@ -49,15 +49,16 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
 
 @pytest.mark.slow
 def test_a_run_goes_on_from_its_last_step_whatever_the_script_did_after_training(place: Place) -> None:
-    for epochs in (2, 4):
-        run = steered_jobs.start(place, "exports", epochs=epochs, workers=2)
+    for epochs, flags in ((2, ()), (4, ("--resume",))):
+        run = steered_jobs.start(place, "exports", epochs=epochs, workers=2, flags=flags)
         assert run.wait() == 0, run.shown
-    assert "from step 12" in run.shown
+    assert "at step 12 (epoch 3)" in run.shown
     saved = steered_jobs.weights(place, "exports", 2)
     steered_jobs.assert_same(saved["model"]["bias"], torch.full((12,), 7.0).half())
     steered_jobs.assert_same(steered_jobs.alone(place, "exports", epochs=4), saved)
 
 
+@pytest.mark.slow
 def test_weights_that_process_0_loads_when_it_stops_early_are_not_the_runs(place: Place) -> None:
     run = steered_jobs.start(place, "stops_early", epochs=2, workers=2)
     assert run.wait() == 0, run.shown
