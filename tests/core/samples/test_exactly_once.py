@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 
 import msgspec
@@ -162,6 +163,8 @@ def test_a_restore_gives_up_what_came_after_the_checkpoint() -> None:
         proof = verify(log)
         assert proof.ok, proof.text()
         assert (proof.rollbacks, proof.lost_steps, proof.steps) == (1, 3, 10)
+        assert "1 rollback" in proof.text()
+        assert "no recorded step was lost" in dataclasses.replace(proof, lost_steps=0).text()
     # the new line's first record is heard before the restore
     proof = verify([*events, again[0], restored, *again[1:], end])
     assert proof.ok, proof.text()

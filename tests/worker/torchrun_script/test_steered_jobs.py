@@ -32,7 +32,7 @@ def test_killed_interrupted_and_gone_on_with_the_weights_are_those_of_the_calm_r
     assert again.wait() == 0, again.shown
     assert f"from step {before}" in again.shown
     steered_jobs.assert_same(calm, steered_jobs.weights(place, "spawned", 2))
-    assert "no recorded step was lost" in place.call("ledger", "verify", "--job", "spawned2").shown
+    assert place.json("ledger", "verify", "--job", "spawned2")["ok"]
 
 
 @pytest.mark.slow
