@@ -25,7 +25,7 @@ def exports():
     for _ in range(epochs):
         train(model, loader, optimizer)
         scheduler.step()
-        done += 1  # noqa: SIM113 - a variable that a resumed run needs
+        done += 1
     last, done = copy.deepcopy(model.module.state_dict()) | {"done": done}, 0
     for one, state in zip((model, optimizer, scheduler), first, strict=True):
         one.load_state_dict(state)
