@@ -22,9 +22,10 @@ class Flight:
     moved_at: float = 0.0
     step: int = -1  # steps committed in it; -1 until the first file is written
     chunks: int = 0  # how many chunks it has
-    # chain, generation: what the first file said.
+    # chain, generation, layout: what the first file said.
     chain: int = 0
     generation: int = 0
+    layout: int = 0
     writers: tuple[str, ...] = ()  # who holds a copy of the state, in ring order
     owners: Mapping[int, str] = dataclasses.field(default_factory=dict)  # file number -> who shall write it
     files: Mapping[int, StoredFile] = dataclasses.field(default_factory=dict)  # file number -> what is durable
@@ -53,5 +54,10 @@ def contradiction(flight: Flight, event: CheckpointWritten | CheckpointHeld) -> 
         return (
             f"{event.worker} holds step {event.step}, chain {event.chain:016x}, {event.chunks} chunks; "
             f"others step {flight.step}, chain {flight.chain:016x}, {flight.chunks} chunks"
+        )
+    if isinstance(event, CheckpointWritten) and event.layout != flight.layout:
+        return (
+            f"the state of {event.worker} has tensors of other sizes than that of others: keep what only one worker "
+            "has out of what is tracked, and out of tables that were there before the training"
         )
     return ""

@@ -315,6 +315,8 @@ def _told(view: View, event: CheckpointWritten | CheckpointHeld, now: float) -> 
         return view
     if flight.step < 0:
         flight = _first_told(view, flight, event)
+    if isinstance(event, CheckpointWritten) and not flight.files and not flight.waits:
+        flight = dataclasses.replace(flight, layout=event.layout)
     fault = contradiction(flight, event)
     if fault:
         return dataclasses.replace(view, flight=dataclasses.replace(flight, fault=fault))

@@ -92,6 +92,7 @@ def test_the_first_of_two_copies_of_a_chunk_counts() -> None:
     [
         (written("r1-1", 1, "b", 21), "b holds step 21"),
         (written("r1-1", 1, "b", chunks=5), "5 chunks"),
+        (msgspec.structs.replace(written("r1-1", 1, "b"), layout=6), "tensors of other sizes"),
         (written("r1-1", 1, "b", chain=6), "chain 0000000000000006"),
         (written("r1-1", 4, "b"), "b wrote chunk 4 of 4"),
     ],

@@ -255,6 +255,7 @@ class Writer:
             hash=hasher.hexdigest(),
             generation=snapshot.generation,
             chain=snapshot.chain,
+            layout=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries])),
             seconds=time.monotonic() - began,
             writers=order.writers,
             finite=chunk != INDEX_NUMBER or self._finite(snapshot),

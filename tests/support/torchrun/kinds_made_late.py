@@ -170,6 +170,27 @@ def summed_up_by_the_caller():
     return {"returned": returned, "metered": metered}
 
 
+def padded_batches():
+    """Each worker has tensors of other sizes in its tables, and the state has two chunks."""
+    model.module.register_buffer("large", torch.zeros(5 << 20))
+    predictions = []
+    for _ in range(epochs):
+        for x, y in loader:
+            batch = {"x": x, "mask": torch.ones(100 + int(100 * x.abs().sum()))}
+            step(F.cross_entropy(model(batch["x"]), y))
+        if dist.get_rank() == 0:
+            predictions.append(torch.zeros(100))
+
+
+def data_changed():
+    data = loader.dataset
+    for epoch in range(epochs):
+        train(loader)
+        if epoch == 0:
+            data.x = data.x * 0.5
+            data.y[3] = 1 - data.y[3]
+
+
 def die_once():
     if pause and not os.path.exists(f"{folder}/died"):
         os.mkdir(f"{folder}/died")

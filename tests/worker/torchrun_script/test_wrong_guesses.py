@@ -177,6 +177,16 @@ def test_rank_0_is_handed_over_without_a_gap(place: Place) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("kind", ["padded_batches", "data_changed"])
+def test_goes_on_with_more_epochs(place: Place, kind: str) -> None:
+    for epochs, flags in ((2, ()), (3, ("--resume",))):
+        run = steered_jobs.start(place, kind, epochs=epochs, workers=2, flags=flags)
+        assert run.wait() == 0, run.shown
+    assert "it goes on from run" in run.shown
+    steered_jobs.assert_same(steered_jobs.weights(place, kind, 2), steered_jobs.alone(place, kind, epochs=3))
+
+
+@pytest.mark.slow
 def test_files_are_each_workers(place: Place) -> None:
     steered_jobs.start(place, "files", epochs=10_000, workers=2, pause=1.0)
     folder = place.folder / "files-2"

@@ -13,13 +13,15 @@ from torch.utils.data import Dataset
 
 from reknit.worker.script.resolve_objects import Variable
 from reknit.worker.script.value_snapshot import SCALARS
+from reknit.worker.torchrun_script.script_state.table_aliases import is_array
 
 _FEW = 64
+_MOST_ITEMS, _MOST_BYTES = 2_000_000, 64 << 20
 _DEEPEST = 4
 
 
 def settings(dataset: Any, also: Iterable[str] = (), path: str = "the dataset", depth: int = 0) -> Iterator[Variable]:
-    """Yield its attributes that are plain or callable, and those of the datasets in it; none that reading writes.
+    """Yield its attributes that are plain, tables or callable, also of the datasets in it; none that reading writes.
 
     Those of the paths in `also` are yielded even if they have no value yet.
     """
@@ -29,11 +31,18 @@ def settings(dataset: Any, also: Iterable[str] = (), path: str = "the dataset", 
         parts = value if type(value) in (list, tuple) and len(value) <= _FEW else [value]
         if name.startswith("__") or name in _written_by_reading(kind):
             continue
-        if all(type(part) in SCALARS or callable(part) for part in parts):
+        if is_table(value) or all(type(part) in SCALARS or callable(part) for part in parts):
             yield Variable(f"{path}.{name}", dataset, name)
         for number, part in enumerate(parts):
             if isinstance(part, Dataset):
                 yield from settings(part, also, f"{path}.{name}/{number}", depth + 1)
+
+
+def is_table(value: Any) -> bool:
+    """True for labels, weights or indices; what is larger is taken for data that nobody changes."""
+    if type(value) is list:
+        return _FEW < len(value) <= _MOST_ITEMS and set(map(type, value)) <= {int, float, bool}
+    return is_array(value) and value.nbytes <= _MOST_BYTES
 
 
 @functools.cache
@@ -46,6 +55,15 @@ def _written_by_reading(kind: type) -> frozenset[str]:
             found = vars(base).get(name)
             found = found.fget if isinstance(found, property) else found
             if callable(found) and isinstance(function := inspect.unwrap(found), FunctionType):
-                written |= {one.argval for one in dis.get_instructions(function) if one.opname == "STORE_ATTR"}
+                written |= _written(function)
                 todo |= set(function.__code__.co_names) - seen
     return frozenset(written)
+
+
+def _written(function: FunctionType) -> set[str]:
+    """Attributes that it sets, or names in a line that fills something: a cache."""
+    code = [(one, one.positions and one.positions.lineno) for one in dis.get_instructions(function)]
+    fills = {line for one, line in code if one.opname in {"STORE_SUBSCR", "STORE_SLICE"} or one.argval == "append"}
+    return {
+        one.argval for one, line in code if one.opname == "STORE_ATTR" or (one.opname == "LOAD_ATTR" and line in fills)
+    }

@@ -24,7 +24,7 @@ from reknit.worker.process import script_misuse
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable
 from reknit.worker.script.value_snapshot import SCALARS
 from reknit.worker.state.value_bytes import from_bytes, to_bytes
-from reknit.worker.torchrun_script.script_state import script_variables
+from reknit.worker.torchrun_script.script_state import array_changes, script_variables
 
 from . import dataset_settings
 from .object_graph import ObjectGraph, key_of, kind_of, may_build, outline
@@ -141,6 +141,8 @@ class LateObjects:
             if in_place and type(was) is type(value) and isinstance(was, list | dict | collections.deque):
                 was.clear()  # others may hold it, too
                 was.update(value) if isinstance(was, dict) else was.extend(value)
+            elif in_place and type(was) is type(value) and dataset_settings.is_table(was) and was.shape == value.shape:
+                was[...] = value
             else:
                 here[path].set(value)
         return failed
@@ -209,7 +211,9 @@ class LateObjects:
 
 
 def _marks(one: Variable) -> object:
-    return dataset_changes.marks({"": one.get()})
+    if dataset_settings.is_table(value := one.get()):
+        return value.copy() if isinstance(value, list) else array_changes.mark(value)
+    return dataset_changes.marks({"": value})
 
 
 def _parts(value: Any, depth: int = 0) -> Iterator[Any]:

@@ -26,6 +26,8 @@ from reknit.worker.script.value_snapshot import SCALARS
 from reknit.worker.torchrun_script.ranks import Answer, Rank
 from reknit.worker.torchrun_script.script_state.script_variables import OWN_FILE
 
+from .dataset_settings import is_table
+
 _LIBRARIES: tuple[str, ...] = ("torch.nn.modules.", "torch.optim.swa_utils", "torch.optim.lr_scheduler")
 _LIBRARIES += ("torchvision.transforms.", "timm.loss.", "timm.data.", "timm.utils.model_ema")
 _CONTAINERS = {kind.__name__: kind for kind in (list, tuple, dict, collections.OrderedDict, collections.deque)}
@@ -110,6 +112,8 @@ class ObjectGraph:
             if self._bytes > _MOST_BYTES:
                 return ["more than 1 GiB of tensors"]
             return ["tensor", value.detach(), value.is_cpu, kind is torch.nn.Parameter, value.requires_grad]
+        if kind is list and is_table(value):
+            return ["plain", value]
         if kind in _CONTAINERS.values() or kind is collections.defaultdict:
             parts = [part for pair in value.items() for part in pair] if isinstance(value, dict) else value
             return ["container", kind.__name__, getattr(value, "maxlen", None), *map(self.describe, parts)]

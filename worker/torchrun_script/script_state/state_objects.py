@@ -15,12 +15,16 @@ from typing import Any
 import torch
 
 from reknit.worker.script import value_snapshot
+from reknit.worker.state.value_bytes import from_bytes, to_bytes
+from reknit.worker.torchrun_script.distributed_model import SteeredModel
 
 from . import script_variables
 from .array_changes import FirstContents
 from .carried_values import CarriedValues
 
 _Covers = Callable[[FrameType | None], Callable[[str, torch.Tensor], bool]]
+_HUGE = 256 << 20
+"""Bytes of a tensor that is too large for an index."""
 _NO_NAME = re.compile(r"\W+")
 
 
@@ -54,6 +58,7 @@ class LooseTensors:
 
     def __init__(self, frame: FrameType, carried: CarriedValues | None = None, late: _Covers | None = None) -> None:
         self._carried, self._late = carried, late
+        self._shapes = {one.shape for model in SteeredModel.made for one in model.parameters()}
         self._frame: FrameType | None = frame
         self._first = {path: _Seen(tensor) for path, _, _, tensor in script_variables.large_tensors(frame)}
 
@@ -72,10 +77,18 @@ class LooseTensors:
             covers = self._late(self._frame)
             here = [one for one in here if not covers(one[0], one[3])]
         return state | {
-            path: tensor.detach()
+            path: tensor.detach() if self._all_have(path, tensor) else to_bytes(tensor.detach(), path)
             for path, _, _, tensor in here
             if path not in self._first or self._first[path].has_changed(tensor)
         }
+
+    def _all_have(self, path: str, tensor: torch.Tensor) -> bool:
+        """True if every worker is likely to have a tensor of this size here: a padded batch in a table has its own.
+
+        Several workers write a checkpoint's tensors together; bytes are in its index, which one of them writes.
+        """
+        like_weights = tensor.is_floating_point() and tensor.shape in self._shapes
+        return tensor.nbytes > _HUGE or (path in self._first and (like_weights or self._first[path].tensor() is tensor))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """In place if they fit."""
@@ -84,8 +97,9 @@ class LooseTensors:
         here = {
             path: (holder, name, tensor) for path, holder, name, tensor in script_variables.large_tensors(self._frame)
         }
-        for path, value in state.items():
+        for path, held in state.items():
             if path in here:
+                value = from_bytes(held) if isinstance(held, bytes) else held
                 holder, name, tensor = here[path]
                 if tensor.shape == value.shape and tensor.dtype == value.dtype and not tensor.is_inference():
                     with torch.no_grad():
@@ -98,14 +112,14 @@ class _Seen:
     """A tensor as it was; it is not kept alive, and one that takes its place in memory is another one."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
-        self._tensor, self._version = weakref.ref(tensor), value_snapshot.version(tensor)
+        self.tensor, self._version = weakref.ref(tensor), value_snapshot.version(tensor)
         self._first = FirstContents(tensor) if _is_dense(tensor) else None
 
     def has_changed(self, tensor: torch.Tensor) -> bool:
         """True if it holds something else: data may have been read again."""
         if self._first is not None and _is_dense(tensor):
             return self._first.differ_from(tensor)
-        return self._tensor() is not tensor or value_snapshot.version(tensor) != self._version
+        return self.tensor() is not tensor or value_snapshot.version(tensor) != self._version
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:

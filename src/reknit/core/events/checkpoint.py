@@ -34,6 +34,7 @@ class CheckpointWritten(Event, frozen=True, tag="checkpoint.written"):
     finite: bool = True  # said of the whole state by who writes the index: False: a weight is NaN or Inf
     cost: float = 0.0  # seconds that it took from the training here: of the main thread, and of processor time
     waits: bool = False  # True: only on the disk of the worker's node so far; told again once the object store has it
+    layout: int = 0  # digest of where the tensors lie in the writer's copy: the files of two fit only if it is equal
 
 
 class CheckpointHeld(Event, frozen=True, tag="checkpoint.held"):
