@@ -177,7 +177,7 @@ class Steering:
         """A round of a loop begins."""
         if loop == self.rounds.loop and (self.steps.complete or self._kept is None):
             self._frame = frame
-            self._forward.round_begins(frame)
+            self._forward.round_begins(frame, self._loop)
             self._kept = script_variables.keep(frame)
 
     def trains_with(self, place: DrawPlace, around: list[Around]) -> bool:

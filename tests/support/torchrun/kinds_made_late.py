@@ -102,10 +102,10 @@ def loader_anew():
     for epoch in range(epochs):
         sampler = DistributedSampler(loader.dataset, seed=10 * epoch)
         sampler.set_epoch(epoch)
-        train(DataLoader(loader.dataset, batch_size=4, sampler=sampler, collate_fn=functools.partial(scaled, by=2)))
+        train(DataLoader(loader.dataset, batch_size=4, sampler=sampler, collate_fn=functools.partial(multiplied, by=2)))
 
 
-def scaled(samples, by):
+def multiplied(samples, by):
     x, y = default_collate(samples)
     return x * by, y
 
@@ -117,7 +117,7 @@ def batch_size_grows():
 
 def collate_changes():
     for epoch in range(epochs):
-        train(DataLoader(loader.dataset, batch_size=4, sampler=sampler, collate_fn=functools.partial(scaled, by=epoch)))
+        train(DataLoader(loader.dataset, batch_size=4, sampler=sampler, collate_fn=functools.partial(multiplied, by=epoch)))
 
 
 def folds():

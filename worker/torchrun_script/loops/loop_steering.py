@@ -119,7 +119,7 @@ class Loop:
                 while self.again:
                     item = self.again.popleft()
                     if item is DRAW:
-                        item = next(source)
+                        item = next(source) if self.own is None else self.own.draw_again(source)
                         item = item if self.number is None else (self.number - 1 - len(self.again), item)
                     elif self.own is not None:
                         self.own.passed_by(self.count - len(self.again))

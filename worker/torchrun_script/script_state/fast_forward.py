@@ -17,7 +17,7 @@ import torch
 
 from reknit.worker.state import serialization
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.torchrun_script.loops.loop_steering import Around
+from reknit.worker.torchrun_script.loops.loop_steering import Around, Loop
 
 from . import iterator_state, script_variables
 from .script_place import ScriptPlace
@@ -118,13 +118,20 @@ class FastForward:
                 raise StopIteration
         return False
 
-    def round_begins(self, frame: FrameType) -> None:
+    def round_begins(self, frame: FrameType, loop: Loop | None) -> None:
         """The iterator has given an item; what it did for that, the others' values may hold already."""
-        if self._undo is not None:
-            (variables, groups), self._undo = self._undo, None
+        if self._undo is None:
+            return
+        (variables, groups), self._undo = self._undo, None
+
+        def undo() -> None:
             script_variables.take_over(frame, variables)
             for group, before in zip(self._groups(), groups, strict=False):
                 group.update(before)
+
+        undo()
+        if loop is not None and loop.own is not None:
+            loop.own.correction = undo
 
     def _groups(self) -> list[dict[str, Any]]:
         optimizers = [one for one in self._tracked.others.values() if isinstance(one, torch.optim.Optimizer)]

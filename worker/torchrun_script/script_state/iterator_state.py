@@ -38,6 +38,9 @@ class IteratorState:
         self._changes: dict[int, Callable[[], None]] = {}
         self._kept: script_variables.Kept | None = None
         self._loops: list[tuple[Around, int, int | None]] = []
+        # a newcomer has the others' values only behind its first item, and `rewind` goes back to before that
+        self.correction: Callable[[], None] | None = None
+        self._rewound = False
 
     def draw(self, source: Iterator[Any], count: int) -> Any:
         """Return the loop's item of this number."""
@@ -49,6 +52,17 @@ class IteratorState:
             self._changes[count] = script_variables.changes(before)
         return item
 
+    def draw_again(self, source: Iterator[Any]) -> Any:
+        """Return the item of a round that is repeated."""
+        self._rewound = False
+        item = next(source)
+        self._correct()
+        return item
+
+    def _correct(self) -> None:
+        if self._rewound and self.correction is not None:
+            self.correction()
+
     def passed_by(self, count: int) -> None:
         """That item is given once more, with another batch in it."""
         if count in self._changes:
@@ -56,12 +70,13 @@ class IteratorState:
 
     def begin_step(self, inside: list[Around]) -> None:
         """The loader is asked for a step's first batch, from within these loops of the iterator."""
-        self.in_step, self._changes = False, {}
+        self.in_step, self._changes, self.correction = False, {}, None
         self._kept = script_variables.keep(sys._getframe())  # noqa: SLF001 - as above
         self._loops = [(one, one.loop.count, one.loop.number) for one in inside if one.loop is not None]
 
     def rewind(self) -> None:
         """It is asked for that of another slot. Raises UsageError: the iterator has counted that for good."""
+        self._rewound = True
         for one, count, number in self._loops:
             assert one.loop is not None
             if not one.pulling and one.loop.count != count:
