@@ -13,6 +13,7 @@ from reknit.core.errors import RefusedByJob, StateError
 from reknit.core.events import Range
 from reknit.core.samples import unknown_number_of_epochs
 from reknit.worker.data.batches import Batches
+from reknit.worker.data.loader.loader_batches import LoaderBatches
 from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import Ring, join
 from reknit.worker.state.available_memory import free_memory
@@ -140,6 +141,12 @@ class RingRun:
         running = self.session.running
         owners = () if running is None else running.replica.owners or running.shared.owners
         return choose_zero(self.session.members, owners)
+
+    def draw_again(self) -> None:
+        """See `ring_interface.Run`."""
+        if isinstance(self._batches, LoaderBatches) and self._batches.order and self.session.running is not None:
+            self._batches.order.forget()
+            self.session.running.begin_data()
 
     def zero_moves(self) -> bool:
         """See `ring_interface.Run`."""

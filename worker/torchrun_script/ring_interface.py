@@ -42,6 +42,9 @@ class Run(Protocol):
     def refuse(self, why: str) -> NoReturn:
         """This worker cannot take part; the others go on."""
 
+    def draw_again(self) -> None:
+        """The script has told its sampler the epoch only after the step had begun."""
+
     def zero_moves(self) -> bool:
         """True if another worker will be rank 0 behind the step in flight."""
 

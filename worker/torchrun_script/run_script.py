@@ -27,6 +27,7 @@ from .intercepted_calls import Driver
 from .loops import steered_import
 from .loops.find_batch_creation import STEERING
 from .loops.loop_steering import Continue, Unshared
+from .rank_zero import rank_zero_work
 from .ranks import Rank, Ranks
 from .ring_adapter import RingRun
 from .steering import Steering
@@ -92,7 +93,7 @@ class Processes:
             return [()]
         if not (steering.steps.complete or steering.unopened) or self.size == 1 or (not loads and driver.in_step()):
             return [()]
-        return steering.until_done(self._calls.others(place), place)
+        return rank_zero_work.until_done(self._calls.others(place), self.ranks, place, steering.zero, steering.frame)
 
     def _say(self, steering: Steering) -> None:
         rounds = steering.rounds

@@ -8,7 +8,6 @@ batches; if not, backward returns when the ring has the mean gradient in `.grad`
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
@@ -16,7 +15,6 @@ import torch
 
 from .batches.batch_feed import Feed
 from .batches.fetched_ahead import FetchedAhead
-from .collectives.each_rank import Others
 from .distributed_model import SteeredModel
 from .late_objects.late_objects import LateObjects
 from .learning import Learned
@@ -34,7 +32,6 @@ from .script_state.fast_forward import FastForward
 from .script_state.leftover_gradients import LeftOver
 from .script_state.script_place import ScriptPlace, Travelling, seek
 from .script_state.state_objects import LooseTensors, name_all
-from .side_effects_only_round import without_trace
 
 
 class Steering:
@@ -50,6 +47,7 @@ class Steering:
     Attributes:
         rounds: what a step is.
         steps: the ring's.
+        frame, zero: where the script goes through its batches; what rank 0 alone knows.
         objects: what is tracked, by name.
         used: an optimizer has stepped since the last gradient was there.
         left_over: gradients of before, if none has.
@@ -62,12 +60,12 @@ class Steering:
         ranks.stands_up = self._stand_up
         self.rounds, self._given = learned.rounds, learned.given
         spare = next(iter(learned.given.values()))[1]
-        self._frame, self._loop = learned.at.frame, learned.at.loop
+        self.frame, self._loop = learned.at.frame, learned.at.loop
         self._ahead = FetchedAhead(spare) if self.rounds.ahead else None
         if self._ahead is not None and self._loop is not None:
             self._ahead.listen(self._loop)
-        self._first = script_variables.marks(self._frame)
-        self._zero, self._late = ZeroVariables(self._first), False
+        self._first = script_variables.marks(self.frame)
+        self.zero, self._late = ZeroVariables(self._first), False
         self._carried = CarriedValues(
             learned.at, learned.source, size=run.size, draws=isinstance(learned.feed, DrawPlace)
         )
@@ -85,13 +83,13 @@ class Steering:
         self._outer: tuple[Position, ...] = ()
         self._ended = False
         self._seeking: dict[str, Position] = {}
-        objects = name_all(SteeredModel.made, made, script_variables.modules(self._frame))
+        objects = name_all(SteeredModel.made, made, script_variables.modules(self.frame))
         self.left_over = LeftOver([one for model in SteeredModel.made for one in model.parameters()])
         self.objects = dict(objects)
         of_zero = {name.rpartition(".")[2] for one in ranks.objects for name in one.names}
         dataset = None if self.draws_at else self._dataset
-        self._made_late = LateObjects(self._frame, self.objects, dataset, self._carried.steers, of_zero)
-        self._loose = LooseTensors(self._frame, self._carried, self._made_late.covers)
+        self._made_late = LateObjects(self.frame, self.objects, dataset, self._carried.steers, of_zero)
+        self._loose = LooseTensors(self.frame, self._carried, self._made_late.covers)
         objects |= {"loose_tensors": self._loose, "left_over": self.left_over}
         steps = run.begin(objects, learned.feed.loader, learned.rounds.rounds, self._own)
         self.steps = RingSteps(run, steps, learned.rounds, spare, asks=learned.asks)
@@ -120,7 +118,11 @@ class Steering:
         anew = at.loop is not None and at.loop.own is not None and self.steps.number > 0
         away, self._seeking = seek(self._loops.around(at.frame), coming, self.rounds.loop, anew=anew)
         if away is not None:
-            self._forward.keep_state()
+            if coming is not None and coming.behind_epoch:  # what stands at the top of the next one is yet to be done
+                self._take_values(coming, at.frame)
+                self._own.coming = dataclasses.replace(coming, variables={}, zero={}, late=b"")
+            else:
+                self._forward.keep_state()
             self._loops.go_on(away)
         drawn = at.loop.count if self.rounds.drawn and at.loop is not None else 0
         if drawn > max(self._run.rounds_before(self.steps.number), len(self._given)):
@@ -135,16 +137,22 @@ class Steering:
         self._kept = script_variables.keep(at.frame)
         self._repeat(at)
 
+    def _take_values(self, coming: ScriptPlace, frame: FrameType) -> ScriptPlace:
+        if self._ranks.first:
+            coming = dataclasses.replace(coming, variables=coming.variables | coming.zero, zero={})
+        script_variables.take_over(frame, coming.variables)
+        if why := self._made_late.arrive(coming.late, frame):
+            self._run.refuse(why)
+        self.zero.hear(coming.zero, None, frame)
+        return coming
+
     def _take_over(self, at: Around, coming: ScriptPlace, drawn: int) -> bool:
         """The script is where the others are, but for its loop over batches; False: that is there, too."""
         self._own.coming = None
         self._forward.restore_state()
-        if self._ranks.first:
-            coming = dataclasses.replace(coming, variables=coming.variables | coming.zero, zero={})
-        script_variables.take_over(at.frame, coming.variables)
-        if why := self._made_late.arrive(coming.late, at.frame):
-            self._run.refuse(why)
-        self._zero.hear(coming.zero, None, at.frame)
+        coming = self._take_values(coming, at.frame)
+        if coming.behind_epoch:
+            self._run.draw_again()
         run, step = self._run, self.steps.number
         epochs, into = divmod(step, run.steps_an_epoch)
         self._since = coming.since if coming.since >= 0 else step - into
@@ -176,7 +184,7 @@ class Steering:
     def begins(self, loop: str, frame: FrameType) -> None:
         """A round of a loop begins."""
         if loop == self.rounds.loop and (self.steps.complete or self._kept is None):
-            self._frame = frame
+            self.frame = frame
             self._forward.round_begins(frame, self._loop)
             self._kept = script_variables.keep(frame)
 
@@ -221,7 +229,7 @@ class Steering:
 
     def _come_to(self, at: Around, coming: ScriptPlace) -> None:
         """The script has found its way to the others."""
-        self._frame, self._loop = at.frame, at.loop
+        self.frame, self._loop = at.frame, at.loop
         self._loose.follow(at.frame)
         self._given.clear()
         self._take_over(at, coming, 0)
@@ -242,7 +250,7 @@ class Steering:
             raise loop_errors.epoch_begun_anew(self.rounds.loop)
         if self._carried.watched:
             self._carried.step_begins(at.frame, self.steps.number + 1, begins_epoch=self._over)
-        self._zero.look(self._ranks, begins_epoch=self._over)
+        self.zero.look(self._ranks, begins_epoch=self._over)
         if self._over and self._inner is not None:  # what the script does between two epochs it has done once
             loop, frame, _ = self._inner
             self._inner = loop, frame, script_variables.keep(frame)
@@ -250,7 +258,7 @@ class Steering:
             self._forward.note_generators(at, new_epoch=True)
         self._over, self._since = False, self._since if at.loop is self._loop else self.steps.number + 1
         moved = not self.rounds.drawn or at.loop is not self._loop  # else the loops around it are where they were
-        self._frame, self._loop = at.frame, at.loop
+        self.frame, self._loop = at.frame, at.loop
         self._loose.follow(at.frame)
         self._given.clear()
         if self.rounds.drawn:
@@ -293,7 +301,7 @@ class Steering:
             self._carried.slot_ends()
         if not self.steps.end_slot(self._tell):
             for zero in self.steps.told():  # process 0 may have told what only it knows
-                self._zero.hear(zero, self._kept, self._frame)
+                self.zero.hear(zero, self._kept, self.frame)
             self.left_over.add()
             self._kept, self.used = None, False
             self._ranks.settle()
@@ -305,17 +313,13 @@ class Steering:
 
     def _tell(self) -> dict[str, Any]:
         """What the others have to know of the script's variables behind this slot."""
-        if not self._ranks.was_zero or not (self._zero.due or (self._ranks.changed and self._run.zero_moves())):
+        if not self._ranks.was_zero or not (self.zero.due or (self._ranks.changed and self._run.zero_moves())):
             return {}
-        zero = self._zero.export(self._kept, self._frame)
+        zero = self.zero.export(self._kept, self.frame)
         if not self.rounds.drawn:  # an evaluation comes before the batch: what it found is there next time
             self._late = not self._late
-            self._zero.due = self._late
+            self.zero.due = self._late
         return zero
-
-    def until_done(self, others: Others, place: str) -> Iterator[tuple[()]]:
-        """See `rank_zero_work`."""
-        return rank_zero_work.until_done(others, self._ranks, place, self._zero, self._frame)
 
     def _repeat_inner(self, frame: FrameType) -> None:
         """Begin with the loop in which the step's batches are worked on: an evaluation may stand before it.
@@ -354,15 +358,9 @@ class Steering:
 
     def _stand_up(self) -> None:
         """This worker does from now on what process 0 does."""
-        if not self._ranks.first:
-            before = script_variables.marks(self._frame)
-            with without_trace(self._run.tracked):
-                for one in self._ranks.objects:
-                    one.take()
-            made = script_variables.marks(self._frame)
-            # it is this worker's part, and nothing that whoever joins must have
-            self._first.update({path: mark for path, mark in made.items() if before.get(path) != mark})
-        self._zero.take_over(self._frame)
+        if not self._ranks.first:  # it is this worker's part, and nothing that whoever joins must have
+            self._first.update(rank_zero_work.make_objects(self._ranks, self._run.tracked, self.frame))
+        self.zero.take_over(self.frame)
 
     # ---------------------------------------------------------------------------------------------- for those who join
 
@@ -373,7 +371,7 @@ class Steering:
             UsageError: it was in the middle of a step.
         """
         # else it has no round for the others' place, or none behind it: there is no more
-        if not self.steps.complete and not self._forward.holds_state and not self.unopened:
+        if not self.steps.complete and not (self.comes or self._forward.holds_state or self.unopened):
             raise loop_errors.ended_in_step(self.steps.number)
         self._ended = True
         if self.steps.ends_epoch:
@@ -385,13 +383,13 @@ class Steering:
     def place(self, *, left: bool = False) -> ScriptPlace:
         """Where the script is; where it was last if it has `left` its loops."""
         loops = self._outer if self._ended or left else self._place_of_loops()
-        with script_variables.as_it_was(self._kept, self._frame):
-            variables, zero = script_variables.export(self._frame, self._first), self._zero.now(self._frame)
-            late = self._made_late.export(self._frame)
+        with script_variables.as_it_was(self._kept, self.frame):
+            variables, zero = script_variables.export(self.frame, self._first), self.zero.now(self.frame)
+            late = self._made_late.export(self.frame)
         return ScriptPlace(loops, variables, zero, self._kept is not None, self._since, self._forward.cycles, late=late)
 
     def _place_of_loops(self) -> tuple[Position, ...]:
-        around = self._loops.around(self._frame)
+        around = self._loops.around(self.frame)
         ids = [one.place.id for one in around]
         self._loops.training = frozenset(ids)
         outer = around[ids.index(self.rounds.loop) + self.rounds.drawn :]

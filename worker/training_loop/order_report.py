@@ -13,16 +13,16 @@ class Orders:
 
     def __init__(self, shared: Exchange, batches: Batches) -> None:
         self._shared, self._batches = shared, batches
-        self._told = -1
+        self._told = (-1, 0)
         shared.auditing.order, shared.auditing.affordable = batches.order_of, batches.auditable
 
     def begin(self, step: int, ledger: Pending) -> None:
         """A step begins; a new order goes to the log with the step's record."""
         drawn = self._batches.drawn(step)
         epoch = self._batches.course.epoch_of(step)
-        if drawn is None or epoch == self._told:
+        if drawn is None or (epoch, drawn.digest) == self._told:
             return
-        self._told = epoch
+        self._told = epoch, drawn.digest
         ledger.drew(
             step,
             OrderDrawn(

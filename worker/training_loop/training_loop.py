@@ -83,8 +83,7 @@ class Run(Parts):
                 frame = sys._getframe().f_back  # noqa: SLF001
                 self.batches.scripts = script_random_generators.kept_by_script(frame, self._tracked.others)
             first = slots.step - self.accumulation.done  # who joins may do so after some of a step's rounds
-            self.batches.begin(first)
-            self._orders.begin(slots.step, self._engine.ledger)
+            self.begin_data()
             step = self.current = Step(self, first)
             self.stage = "before"
             try:
@@ -99,6 +98,11 @@ class Run(Parts):
         self._refuse_if_it_differs()
         self.current = None
         self.ending.after_last_step()
+
+    def begin_data(self) -> None:
+        """Seed for the step that begins, and have its epoch's order drawn if that is not known."""
+        self.batches.begin(self.slots.step - self.accumulation.done)
+        self._orders.begin(self.slots.step, self._engine.ledger)
 
     def _refuse_if_it_differs(self) -> None:
         """This worker is known to compute other bits, and its script has gone through a step since; raises if so."""

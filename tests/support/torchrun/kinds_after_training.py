@@ -17,15 +17,17 @@ def train(model, loader, optimizer):
 
 def exports():
     """All go back to an earlier state; process 0 converts the model, and saves it when the group is gone."""
-    model, _, loader = make(norm=True)
+    model, sampler, loader = make(norm=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
     first = [copy.deepcopy(one.state_dict()) for one in (model, optimizer, scheduler)]
     done = 0
-    for _ in range(epochs):
+    for epoch in range(epochs):
+        sampler.set_epoch(epoch)
+        optimizer.param_groups[0]["weight_decay"] = done / 10
         train(model, loader, optimizer)
         scheduler.step()
-        done += 1
+        done += 1 + epoch
     last, done = copy.deepcopy(model.module.state_dict()) | {"done": done}, 0
     for one, state in zip((model, optimizer, scheduler), first, strict=True):
         one.load_state_dict(state)

@@ -117,7 +117,11 @@ def batch_size_grows():
 
 def collate_changes():
     for epoch in range(epochs):
-        train(DataLoader(loader.dataset, batch_size=4, sampler=sampler, collate_fn=functools.partial(multiplied, by=epoch)))
+        train(
+            DataLoader(
+                loader.dataset, batch_size=4, sampler=sampler, collate_fn=functools.partial(multiplied, by=epoch)
+            )
+        )
 
 
 def folds():

@@ -53,6 +53,7 @@ def test_a_run_goes_on_from_its_last_step_whatever_the_script_did_after_training
         run = steered_jobs.start(place, "exports", epochs=epochs, workers=2, flags=flags)
         assert run.wait() == 0, run.shown
     assert "at step 12 (epoch 3)" in run.shown
+    assert "NOT PROVED" not in run.shown
     saved = steered_jobs.weights(place, "exports", 2)
     steered_jobs.assert_same(saved["model"]["bias"], torch.full((12,), 7.0).half())
     steered_jobs.assert_same(steered_jobs.alone(place, "exports", epochs=4), saved)

@@ -7,12 +7,24 @@ from types import FrameType
 
 import torch
 
+from reknit.worker.state.tracked import Tracked
 from reknit.worker.torchrun_script.collectives.collective_input_exchange import MOST_BYTES
 from reknit.worker.torchrun_script.collectives.each_rank import Others
 from reknit.worker.torchrun_script.collectives.process_group import Given
 from reknit.worker.torchrun_script.ranks import Ranks
+from reknit.worker.torchrun_script.script_state import script_variables
+from reknit.worker.torchrun_script.side_effects_only_round import without_trace
 
 from .zero_variables import ZeroVariables
+
+
+def make_objects(ranks: Ranks, tracked: Tracked, frame: FrameType) -> dict[str, object]:
+    """Make here what rank 0 has made before training; returns the marks of the variables that this has changed."""
+    before = script_variables.marks(frame)
+    with without_trace(tracked):
+        for one in ranks.objects:
+            one.take()
+    return {path: mark for path, mark in script_variables.marks(frame).items() if before.get(path) != mark}
 
 
 def until_done(

@@ -41,6 +41,11 @@ class ScriptPlace:
     probe: int = 0
     late: bytes = b""
 
+    @property
+    def behind_epoch(self) -> bool:
+        """True if the script had ended with an epoch: nobody has begun the next one."""
+        return self.since < 0 and bool(self.loops) and self.loops[0].done
+
 
 def pack(place: ScriptPlace) -> bytes:
     """Bytes for the way."""
