@@ -168,7 +168,7 @@ async def test_a_killed_agent_takes_its_workers_along_in_one_change(endpoint: En
 
 async def test_a_stopped_worker_is_out_and_comes_back_when_it_goes_on(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
-        async with job(endpoint, max_nodes=2) as log:
+        async with job(endpoint, max_nodes=2, last_call=60.0) as log:
             await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the first world")
             await asyncio.sleep(1.0)  # a few heartbeats, so that silence is a surprise
             pid, begin = log.pid("b-0"), time.monotonic()
@@ -212,7 +212,7 @@ async def test_an_outage_of_the_broker_evicts_nobody_and_deaths_in_it_are_found(
 async def test_a_stopped_broker_evicts_nobody(broker: Broker, endpoint: Endpoint) -> None:
     """Resumed, it throws out clients that did not answer its pings: all of them are dialled and all answer."""
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
-        async with job(endpoint, max_nodes=2) as log:
+        async with job(endpoint, max_nodes=2, last_call=60.0) as log:
             await until(lambda: len(log.members()) == 2, "the first world")
             await asyncio.sleep(1.0)
             assert broker.pid is not None

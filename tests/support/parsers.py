@@ -192,7 +192,7 @@ add("contents", lambda data: buffer_schema.unpack(zlib.compress(data)), codec.pa
 add(
     "agreement",
     step_agreement.decode,
-    *(codec.pack([name, example(kind)]) for name, kind in step_agreement._KINDS.items()),
+    *(head + codec.pack(example(kind)) for kind, head in step_agreement._HEADS.items()),
 )
 add("roll call", lambda data: codec.decode(data, recovery_decision.Entry), codec.pack(example(recovery_decision.Entry)))
 add(
