@@ -184,7 +184,8 @@ def _all_at_work(steps: Steps, job: Job, log: Log) -> list[int]:
     def all_in() -> bool:
         return [len(world.members) for world in log.of(WorldChanged)[-1:]] == [WORKERS]
 
-    pauses = [Path(f"{steps.folder}.{pid}") for pid in living()]
+    # not a replacement that is there already: as slow as the others, it would never catch up
+    pauses = [Path(f"{steps.folder}.{one.pid}") for world in log.of(WorldChanged)[-1:] for one in world.members]
     for pause in pauses:
         pause.touch()
     wait_for("a world of all", lambda: job.ended() or (len(living()) == WORKERS and all_in()), WITHIN, every=0.02)
