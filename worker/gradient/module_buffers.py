@@ -5,7 +5,7 @@ Every slot of a step starts from the *committed* buffers. Afterwards each has it
 * `mean`: over all slots, weighted by samples: a running statistic.
 * `placed`: element by element (row by row in a large one) the mean over the slots that wrote it. So a statistic is a
   mean, and what is written by place (a memory bank, the last loss of each sample) is what was written there.
-* `first`: slot 0's, for flags and masks.
+* `first`: slot 0's: flags and masks; all but batch norm's where the script counts on DDP's broadcast.
 * what the script said with `ring.merge`: all slots' values travel, and a function makes one of them.
 
 A buffer that is not part of the state (`persistent=False`) and changes its size or type in forward is a cache: it is
@@ -177,7 +177,8 @@ class Buffers:
     ) -> Held:
         transient = attribute in module._non_persistent_buffers_set
         merge = self._tracked.merge_of(name)
-        how = _how(module, form, transient=transient, merge=merge)
+        broadcast = name.partition(".")[0] in self._tracked.broadcast and not is_norm(module)
+        how = "first" if broadcast and merge is None else _how(module, form, transient=transient, merge=merge)
         cells, units = _cells(form, how, self._slots)
         return Held(name, module, attribute, transient, form, committed, how, merge, cells, units)
 
@@ -293,6 +294,11 @@ class Buffers:
             self.commit()
 
 
+def is_norm(module: torch.nn.Module) -> bool:
+    """True for batch norm and its kin, whose buffers are running statistics that no gradient goes by."""
+    return isinstance(module, torch.nn.modules.batchnorm._NormBase)
+
+
 def _form(tensor: torch.Tensor) -> Form:
     return tensor.dtype, tuple(tensor.shape)
 
@@ -303,7 +309,7 @@ def _how(module: torch.nn.Module, form: Form, *, transient: bool, merge: Merge |
         return "merged"
     if dtype not in (*_FLOATS, *_DOUBLES, *_SMALL):
         return "mean" if dtype.is_complex else "first"
-    if isinstance(module, torch.nn.modules.batchnorm._NormBase) or transient:
+    if is_norm(module) or transient:
         return "mean" if dtype.is_floating_point else "first"
     return "first" if dtype in _SMALL and math.prod(shape) > _BY_ROW else "placed"
 

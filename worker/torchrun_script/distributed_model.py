@@ -21,10 +21,12 @@ class Outputs:
     Attributes:
         trains: a model has computed something for a gradient since this was last set to False.
         collectives: tells how many the script has come to; a model that has some itself is asked again.
+        computing: a model's forward is being run; `meets`: one has come to a collective there.
+        no_sync: the script is under that; `synced`: the newest forward was not.
     """
 
     def __init__(self) -> None:
-        self.trains = False
+        self.trains = self.computing = self.meets = self.no_sync = self.synced = False
         self.collectives: Callable[[], int] = lambda: 0
         self._kept: list[tuple[Any, list[int]]] = []
         self._keeps = False
@@ -44,8 +46,11 @@ class Outputs:
         output, versions = next(self._again, (None, None))
         if versions is not None and versions == _versions(output):
             return output
-        before = self.collectives()
-        output = compute()
+        before, outer, self.computing = self.collectives(), self.computing, True
+        try:
+            output = compute()
+        finally:
+            self.computing = outer
         if self._keeps:
             self._kept.append((output, _versions(output) if self.collectives() == before else [-1]))
         return output
@@ -105,12 +110,22 @@ class SteeredModel(REAL):
             inputs, options = _to(inputs, device), _to(options, device)
         if torch.compiler.is_compiling():
             return self.module(*inputs, **options)
+        self.outputs.synced = self.require_backward_grad_sync and not self.outputs.no_sync
         return self.outputs.of(lambda: self.module(*inputs, **options))
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Gradients add up in a step anyway, and are reduced once."""
-        yield
+        before, self.outputs.no_sync = self.outputs.no_sync, True
+        try:
+            yield
+        finally:
+            self.outputs.no_sync = before
+
+    @property
+    def has_buffers_of_zero(self) -> bool:
+        """True if each forward begins with rank 0's buffers, which it makes without the other processes."""
+        return self.broadcast_buffers and not self.outputs.meets
 
     def join(self, *_: Any, **__: Any) -> Any:
         """Uneven inputs are no trouble: each sample is used once."""

@@ -123,6 +123,10 @@ class Driver:
             return self._learning.trained
         return any(one.place.id == self.steering.rounds.loop for one in self.loops.around(sys._getframe(1)))  # noqa: SLF001
 
+    def behind_gradient(self) -> bool:
+        """True in such a round, once the step's gradient is there."""
+        return self.steering is not None and self.steering.steps.complete and self.in_step()
+
     def ends_step(self, rounds: int) -> bool:
         """For frameworks that accumulate gradients: is the round that has begun the last one of a step?
 
@@ -308,15 +312,10 @@ class Driver:
                 )
         self.uses_gradient()
         if self.steers and self.steering is not None:
-            self.steering.used = True
+            self.steering.left_over.used = True
             if optimizer not in self._checked and self._run is not None:
                 self._checked.add(optimizer)
                 check_optimizer.check_parameters(optimizer, self._run.tracked)
-
-    def drops_gradient(self) -> None:
-        """`zero_grad()`."""
-        if self.steers and self.steering is not None:
-            self.steering.left_over.drop()
 
     def uses_gradient(self) -> None:
         """An optimizer steps, or gradients are unscaled or clipped."""
@@ -328,7 +327,7 @@ class Driver:
                 self.steering.steps.uses_gradient()
             elif self._learning.trained:
                 assert self._run is not None
-                check_optimizer.refuse_sharded(self.made.objects)
+                check_optimizer.refuse_kinds(self.made.objects)
                 learned = self._learning.settle()
                 self._places = {name: one for name, one in self._places.items() if one is learned.feed}
                 self.steering = Steering(self.loops, self._run, learned, self.made.objects, self._ranks)

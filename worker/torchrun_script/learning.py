@@ -27,6 +27,7 @@ from .batches.iterations_per_step import Rounds
 from .collectives.process_group import Given
 from .distributed_model import SteeredModel
 from .loops.loop_steering import Around, Loops
+from .refusals import check_buffers
 from .script_made_batches import DrawPlace
 from .script_state import iterator_state, script_variables
 from .script_state.carried_slice import Source, source_of
@@ -213,6 +214,7 @@ class Learning:
 
     def exchange(self, given: Given, size: int) -> dict[int, Given]:
         """Return something for a collective of this round, which is gone through again."""
+        SteeredModel.outputs.meets |= SteeredModel.outputs.computing
         if not self._calls:
             self._asked, self._asks = given.where, True
         return dict.fromkeys(range(size), given)
@@ -288,17 +290,19 @@ class Learning:
         rounds = iterations_per_step.settled(
             at.place.id, [call.number for call in self._calls], drawn=drawn, ahead=drawn and bool(ahead)
         )
-        with torch.no_grad():
-            for buffer, value in self._buffers:
-                buffer.copy_(value)
         for model in SteeredModel.made:
             for parameter in model.parameters():
                 parameter.grad = None
         for module, name, buffer, value in self._of_modules[at.place.id]:
             held = module._buffers  # noqa: SLF001 - forward may have assigned another
             if held.get(name) is not buffer or not torch.equal(buffer, value):
+                if not self._asks:
+                    check_buffers.say_if_merged(module, name, buffer)
                 with torch.no_grad():
                     held[name] = buffer.copy_(value)
+        with torch.no_grad():
+            for buffer, value in self._buffers:
+                buffer.copy_(value)
         script_variables.put_back(self._kept[at.place.id])
         given: dict[int, tuple[Any, Any]] = {}
         for call in self._calls:

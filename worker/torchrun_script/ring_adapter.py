@@ -23,6 +23,7 @@ from reknit.worker.training_loop.step_api import Step
 from .batches.iterations_per_step import cut
 from .batches.later_loaders import FirstLoader
 from .batches.script_loader_adapter import SamplerEpoch, Slot, of_steps
+from .distributed_model import SteeredModel
 from .script_state.last_state import LastState
 from .script_state.script_place import ScriptPlace, Travelling
 
@@ -80,6 +81,7 @@ class RingRun:
         self._sampler = SamplerEpoch(slots)
         self._first = FirstLoader(loader) if isinstance(loader, DataLoader) else None
         self._ring.track(**objects, sampler=self._sampler)
+        self.tracked.broadcast = {n for n, x in objects.items() if isinstance(x, SteeredModel) and x.has_buffers_of_zero}
         self._rounds, self._batch = rounds, slots.batch
         self._place, self._own = slots.place, own
         self._batches = slots.batches(size=self.size, epochs=unknown_number_of_epochs.EPOCHS)

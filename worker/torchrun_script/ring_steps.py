@@ -24,6 +24,7 @@ from reknit.worker.training_loop.step_api import Step
 from .batches.iterations_per_step import Rounds
 from .collectives.process_group import Given
 from .learning import USE_THE_RING, are_the_loss
+from .refusals.check_accumulation import AccumulationCheck
 from .replay_for_collectives import RoundAgain
 from .ring_interface import Run
 from .side_effects_only_round import without_trace
@@ -54,6 +55,7 @@ class RingSteps:
         self._left = 0  # calls of backward in this slot
         self._ghost: contextlib.ExitStack | None = None
         self._again = RoundAgain(run.size, asks=asks)
+        self._accumulation = AccumulationCheck()
         self._loss = torch.zeros(())
         self._total: torch.Tensor | None = None  # of the slot's, as a script adds them up
 
@@ -70,8 +72,8 @@ class RingSteps:
             raise SystemExit(0)
         self._step, self.number, self.complete = step, step.index, False
 
-    def open(self) -> None:
-        """Begin the step's first slot here, or a round that leaves no trace."""
+    def open(self) -> bool:
+        """Begin the step's first slot here; False: there is none, but a round that leaves no trace."""
         assert self._step is not None
         self._slots = iter(self._step)
         batches = self._next_slot(self._step)
@@ -79,6 +81,7 @@ class RingSteps:
             self._ghost = without_trace(self._run.tracked)
             batches = [self.spare] * self._run.rounds_in(self.number)
         self._begin_slot(self._step, batches)
+        return self._ghost is None
 
     def _next_slot(self, step: Step) -> list[Any] | None:
         """The next slot's batches; None: the step is complete."""
@@ -109,10 +112,13 @@ class RingSteps:
         self._total = self._loss if self._total is None else self._total + self._loss
         self._left -= 1
         if self._ghost is None:
+            self._accumulation.before_backward()
             if scaled is None:
                 self._step.backward(loss, **options)
             else:
                 self._step.backward(scaled[0], scaler=scaled[1], **options)
+            if self._left:
+                self._accumulation.after_backward(self.number)
         return not self._left
 
     def end_slot(self, tell: Callable[[], dict[str, Any]]) -> bool:

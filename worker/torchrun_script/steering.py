@@ -49,8 +49,7 @@ class Steering:
         steps: the ring's.
         frame, zero: where the script goes through its batches; what rank 0 alone knows.
         objects: what is tracked, by name.
-        used: an optimizer has stepped since the last gradient was there.
-        left_over: gradients of before, if none has.
+        left_over: gradients of before.
         unopened: a step has begun, and no batch of it was asked for yet.
         draws_at: where the script makes its batches itself; empty: a loader gives them.
     """
@@ -65,7 +64,7 @@ class Steering:
         if self._ahead is not None and self._loop is not None:
             self._ahead.listen(self._loop)
         self._first = script_variables.marks(self.frame)
-        self.zero, self._late = ZeroVariables(self._first), False
+        self.zero, self._late = ZeroVariables(self._first, self.frame), False
         self._carried = CarriedValues(
             learned.at, learned.source, size=run.size, draws=isinstance(learned.feed, DrawPlace)
         )
@@ -84,7 +83,7 @@ class Steering:
         self._ended = False
         self._seeking: dict[str, Position] = {}
         objects = name_all(SteeredModel.made, made, script_variables.modules(self.frame))
-        self.left_over = LeftOver([one for model in SteeredModel.made for one in model.parameters()])
+        self.left_over = LeftOver(objects)
         self.objects = dict(objects)
         of_zero = {name.rpartition(".")[2] for one in ranks.objects for name in one.names}
         dataset = None if self.draws_at else self._dataset
@@ -94,7 +93,6 @@ class Steering:
         steps = run.begin(objects, learned.feed.loader, learned.rounds.rounds, self._own)
         self.steps = RingSteps(run, steps, learned.rounds, spare, asks=learned.asks)
         self._forward = FastForward(run.tracked)
-        self.used = True
         ranks.between_steps = lambda: self.steps.complete and self._kept is None and not self.comes
 
     @property
@@ -133,7 +131,7 @@ class Steering:
             self._loops.go_on(at)
         self.unopened = not self.rounds.drawn  # an evaluation may come before the script asks for its batches
         if self.rounds.drawn:
-            self.steps.open()
+            self._open()
         self._kept = script_variables.keep(at.frame)
         self._repeat(at)
 
@@ -215,7 +213,7 @@ class Steering:
                 return self.steps.spare
             else:
                 self.unopened = False
-                self.steps.open()
+                self._open()
             iterator_state.begin_step(at, around)
         elif self._rewinds and at.loop is not None and at.loop.own is not None:
             at.loop.own.rewind()
@@ -263,12 +261,15 @@ class Steering:
         self._given.clear()
         if self.rounds.drawn:
             self._kept = None
-        if not self.used:
-            self.left_over.take()
+        self.left_over.take()
         self.steps.next_step()
-        self.steps.open()
+        self._open()
         if moved or not self._outer:
             self._outer = self._place_of_loops()
+
+    def _open(self) -> None:
+        self.left_over.take()
+        self.left_over.lend(replaced=not self.steps.open())
 
     # --------------------------------------------------------------------------------------------------------- slots
 
@@ -288,6 +289,7 @@ class Steering:
             self._given.setdefault(at.loop.count, (at.loop.item, self._pulled))
             if at.loop.own is not None:
                 at.loop.own.in_step = bool(self.steps.queue) and self._ahead is None
+        self.left_over.look(self.steps.number)
         if self.steps.backward(loss, options):
             self._end_slot(at, frame)
 
@@ -303,7 +305,7 @@ class Steering:
             for zero in self.steps.told():  # process 0 may have told what only it knows
                 self.zero.hear(zero, self._kept, self.frame)
             self.left_over.add()
-            self._kept, self.used = None, False
+            self._kept = None
             self._ranks.settle()
             return
         self._repeat_inner(frame)

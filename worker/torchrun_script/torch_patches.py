@@ -123,8 +123,6 @@ def _gradients(driver: Driver) -> None:
         driver.steps(optimizer, closure=any(map(callable, (*args[1:], options.get("closure")))))
 
     register_optimizer_step_pre_hook(steps)
-    for holder in (Optimizer, torch.nn.Module):
-        _first(holder, "zero_grad", driver.drops_gradient)
     for name in ("clip_grad_norm_", "clip_grad_value_", "clip_grads_with_norm_"):
         _first(torch.nn.utils, name, driver.uses_gradient)
         if hasattr(torch.nn.utils.clip_grad, name):

@@ -26,6 +26,7 @@ _KEPT = 2
 """Epochs whose order is kept: the present one, and the one before for those that still come to its end."""
 
 
+_FEW = 8
 _ENDLESS = 4
 """A sampler that does not tell its length, and gives more than so many times the dataset, has no end."""
 
@@ -58,6 +59,8 @@ class SamplerOrder:
         self._sampler, self._size, self._drop_last = sampler, size, drop_last
         self._seed, self._seed_all = seed, seed_all
         self._epochs: dict[int, Drawn] = {}
+        self.follows = False  # the sampler is in the epoch that the script has told it, not in that of the ring
+        self._counts_itself = False  # `self.epoch += 1` in __iter__: that is lost with the copy
         self._count = 0
         self._samples, self._batch = samples, size or 1
         self._going: tuple[int, list[Iterator[Any]]] = (-1, [])
@@ -105,19 +108,21 @@ class SamplerOrder:
 
     def _batches(self, epoch: int) -> list[Batch]:
         mine = _copy(self._sampler)
-        for one in (mine, getattr(mine, "sampler", None), getattr(mine, "batch_sampler", None)):
-            if callable(getattr(one, "set_epoch", None)):
-                one.set_epoch(epoch)  # type: ignore[union-attr]
-        shared = next((one for one in (mine, getattr(mine, "sampler", None)) if _has_ranks(one)), None)
+        told = _epoch_of(mine) if self.follows and not self._counts_itself else None
+        number = epoch if told is None else told
+        shared = _with_ranks(mine)
         if shared is None:
-            return self._gone_through(mine, epoch)
+            return self._gone_through(_in_epoch(mine, number), epoch)
         if shared is mine and self._size is not None and type(mine).__iter__ is DistributedSampler.__iter__:
-            return self._distributed(mine)
+            return self._distributed(_in_epoch(mine, number))
         each = []
         for rank in range(shared.num_replicas):
             one = _copy(mine)
             (one if shared is mine else one.sampler).rank = rank
+            before = _epoch_of(_in_epoch(one, number))  # with its rank: some take their share there
             each.append(self._gone_through(one, epoch))
+            self._counts_itself |= _epoch_of(one) != before
+        self._check_ranks(each)
         return interleave(each)
 
     def _goes_on(self) -> bool:
@@ -148,7 +153,22 @@ class SamplerOrder:
             taken = list(itertools.islice(iterator, count))
             found.append([list(batch) for batch in taken] if self._size is None else cut(taken, self._batch))
         self._going = epoch + 1, self._going[1]
+        self._check_ranks(found)
         return interleave(found)
+
+    def _check_ranks(self, each: list[list[Batch]]) -> None:
+        """Raises UsageError: the copies were given other ranks in vain; all would train on one process's samples."""
+        if len(each) < 2 or self._count:
+            return
+        first, *others = (list(map(repr, itertools.chain.from_iterable(one))) for one in each[:3])
+        # each may go through all samples, or draw from a handful, in an order of its own
+        shard = _FEW < len(set(first)) < self._samples and all(set(one) == set(first) for one in others)
+        if shard or (len(set(first)) > 1 and all(one == first for one in others)):
+            raise UsageError(
+                f"{type(self._sampler).__name__} gives the same samples whatever its rank is set to: it has taken its "
+                "share when it was made, and a worker computes the batches of several processes",
+                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does",
+            )
 
     def _seed_for(self, epoch: int) -> int:
         seed = xxhash.xxh3_64_intdigest(f"sampler/{self._seed}/{epoch}".encode()) >> 1
@@ -182,6 +202,24 @@ def of_loader(
         return order, size
     order = SamplerOrder(batch_sampler, None, samples, drop_last=False, seed=seed, seed_all=seed_all)
     return order, max(map(len, order.draw(0).batches))
+
+
+def _in_epoch(sampler: Any, epoch: int) -> Any:
+    for one in (sampler, getattr(sampler, "sampler", None), getattr(sampler, "batch_sampler", None)):
+        if callable(getattr(one, "set_epoch", None)):
+            one.set_epoch(epoch)  # type: ignore[union-attr]
+    return sampler
+
+
+def _with_ranks(sampler: Any) -> Any:
+    return next((one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None)
+
+
+def _epoch_of(sampler: Any) -> int | None:
+    """Of the one that has the ranks; None if it does not show it."""
+    shared = _with_ranks(sampler)
+    epoch = getattr(shared, "epoch", None)
+    return epoch if isinstance(epoch, int) and callable(getattr(shared, "set_epoch", None)) else None
 
 
 def _has_length(sampler: Any) -> bool:

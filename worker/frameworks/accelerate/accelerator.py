@@ -167,14 +167,15 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
         return not self._reading.alone and bool(self.state.use_distributed)
 
     def gather(self, tensor: Any) -> Any:
-        """In an evaluation what the worker has is all there is; in a training step the loss can be had.
+        """In an evaluation what the worker has is all there is; behind a step's gradient the loss can be had.
 
         Raises:
-            UsageError: it is something else in a training step.
+            UsageError: it is something else there.
         """
         if self._reading.alone:
+            self._reading.gathers += 1
             return recursively_apply(lambda one: one.contiguous().clone().reshape(one.shape or (1,)), tensor)
-        if self.driver.in_step():
+        if self.driver.behind_gradient():
             return recursively_apply(functools.partial(self._of_step, repeat=int(self.state.num_processes)), tensor)
         return super().gather(tensor)
 
@@ -193,14 +194,14 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
         if self._reading.alone:
             self._summed = "reduce" if reduction == "sum" else self._summed
             return recursively_apply(lambda one: one.clone(), tensor)
-        if self.driver.in_step():
+        if self.driver.behind_gradient():
             times = int(self.state.num_processes) if reduction == "sum" else 1
             return recursively_apply(lambda one: self._of_step(one) * times, tensor)
         return super().reduce(tensor, reduction, scale)
 
     def pad_across_processes(self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False) -> Any:
         """As `gather`: nobody else has a longer one."""
-        if self._reading.alone or self.driver.in_step():
+        if self._reading.alone or self.driver.behind_gradient():
             return tensor
         return super().pad_across_processes(tensor, dim, pad_index, pad_first)
 
@@ -211,7 +212,7 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
         if means is None:
             raise UsageError(
                 "accelerator.gather or reduce in a training step, where a worker has some of the batches only",
-                hint="only the loss can be had there, after accelerator.backward(loss); leave out the rest, or "
+                hint="only the loss can be had after accelerator.backward(loss): gather the rest before that, or "
                 "evaluate in a loop over another loader",
             )
         return means.expand(flat.numel() * repeat).clone() if repeat else means.expand(flat.numel()).view_as(tensor)

@@ -21,6 +21,7 @@ from reknit.worker.data.loader.autotune import Autotune
 from reknit.worker.data.loader.prefetch import ProcessInit
 from reknit.worker.data.script_random_generators import Own
 from reknit.worker.evaluation.evaluation import untouched
+from reknit.worker.process import script_misuse
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.torchrun_script.batches.script_loader_adapter import Several, StepsLoader
 
@@ -35,6 +36,7 @@ class Reading:
 
     alone: bool = False  # a batch of a loader that each worker reads by itself: it has seen, or will see, all of them
     loaders: int = 0  # that it has prepared
+    gathers: int = 0  # so far, of such batches
 
 
 class _Batches:
@@ -125,10 +127,20 @@ class SharedLoader(DataLoader[Any]):
         return _Batches(super().__iter__(), self._reading)
 
     def _get_iterator(self) -> Any:
-        self.count()
-        for batch in super()._get_iterator():
-            self._read = self._reading.alone = True
-            yield self._place(batch)
+        left, gathers = self.count(), self._reading.gathers
+        try:
+            for batch in super()._get_iterator():
+                self._read = self._reading.alone = True
+                left -= 1
+                yield self._place(batch)
+        except GeneratorExit:
+            if left and self._reading.gathers > gathers and self._processes > 1:
+                script_misuse.tell(
+                    "evaluation cut short",
+                    f"an evaluation was left before its loader's end. Each round has one batch here, and "
+                    f"{self._processes} under `accelerate launch`: a limit on rounds lets it see that many times fewer",
+                )
+            raise
 
     def count(self) -> int:
         """An evaluation begins: the number of all batches. Raises UsageError: this is the loader to train with."""

@@ -112,8 +112,9 @@ class StepsLoader:
         batches = batches_of(self.loader, micro_batch=None, slots=size, epochs=epochs, seed=0, collate=None)
         if isinstance(self.loader.sampler, Followed):
             self.loader.sampler.follows = True
-            if isinstance(batches, LoaderBatches) and batches.order is not None:
-                batches.order.forget()
+        if isinstance(batches, LoaderBatches) and batches.order is not None and _has_ranks(self.sampler):
+            batches.order.follows = True
+            batches.order.forget()
         return batches
 
 

@@ -32,7 +32,7 @@ from .process_group import Given, place_in_script
 from .process_memory import Memory
 from .reachable_objects import the_scripts
 from .script_interface import Script
-from .stand_in_values import for_a_log, goes_on_without, is_for_a_log
+from .stand_in_values import for_a_log, goes_on_without, is_for_a_log, is_gathered_for_a_log
 
 _IDLE = 2
 """Calls in which a function has read no batches, after which it seems to be a small one, called in each step."""
@@ -382,7 +382,7 @@ class CollectiveScope:
                 others.wait()
             elif self._script.is_state(given) or (of_zero and goes_on_without(given, others)):
                 others.give(0, rank, dataclasses.replace(given, wanted=True))
-            elif self._begun and is_for_a_log(given):
+            elif self._begun and (is_for_a_log(given) or is_gathered_for_a_log(given)):
                 others.give(0, rank, given)
                 for_a_log(given.where, given.call)
             else:

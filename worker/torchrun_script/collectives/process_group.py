@@ -11,6 +11,7 @@ import dataclasses
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from types import FrameType
 from typing import Any, Protocol
 
 import torch
@@ -18,6 +19,7 @@ import torch.distributed as dist
 
 from reknit.core.errors import UsageError
 from reknit.worker.script import value_snapshot
+from reknit.worker.torchrun_script.script_state.script_variables import OWN_FILE
 
 from . import object_bytes
 
@@ -305,8 +307,12 @@ def _made(*_: Any) -> Processes:
 
 
 def place_in_script() -> str:
-    """Return `file:line` of the innermost line that is neither torch's nor ours."""
+    """Return `file:line` of the script's innermost line, else of the innermost that is neither torch's nor ours."""
     frame = sys._getframe(1)  # noqa: SLF001 - the only way to know who calls
+    own: FrameType | None = frame
+    while own is not None and not OWN_FILE[own.f_code.co_filename]:
+        own = own.f_back
+    frame = own or frame
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_WITHOUT_US):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"

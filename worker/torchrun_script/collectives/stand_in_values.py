@@ -51,6 +51,11 @@ def is_for_a_log(given: Given) -> bool:
     return given.call.startswith(("all_reduce(", "reduce(")) and sum(one.numel() for one in given.tensors) <= _SMALL
 
 
+def is_gathered_for_a_log(given: Given) -> bool:
+    """True for what torchmetrics gathers of an epoch's training, or a script of its predictions."""
+    return given.call.startswith("all_gather") and sum(one.nbytes for one in given.tensors) <= MOST_BYTES
+
+
 def goes_on_without(given: Given, others: Others) -> bool:
     """Rank 0 will not come to a collective, and what it does before is not known: True if our own values will do.
 

@@ -27,6 +27,9 @@ from reknit.worker.state.value_bytes import from_bytes, to_bytes
 from reknit.worker.torchrun_script.script_state import array_changes, script_variables
 
 from . import dataset_settings
+from .config_changes import ConfigChanges
+from .dataset_contents import DatasetContents
+from .late_hooks import LateHooks
 from .object_graph import ObjectGraph, key_of, kind_of, may_build, outline
 
 _WHOLE = (torch.nn.Module, LRScheduler, torch.amp.GradScaler)
@@ -63,8 +66,11 @@ class LateObjects:
         self._tracked, self._dataset, self._steers, self._of_zero = tracked, dataset, steers, of_zero
         self._coming: dict[str, Any] = {}
         self._arrived = False
+        self._contents, self._configs = DatasetContents(dataset), ConfigChanges(frame)
         self._there: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._shapes = {one.shape for _, part in self._modules() for one in part.parameters(False) if one.dim() > 1}
+        self._parts = {id(part) for _, part in self._modules()}
+        self._hooks = LateHooks(dict(self._modules()))
         self._classes: set[type] = {type(part) for _, part in self._modules()}
         self._classes |= {type(vars(part).get("config")) for _, part in self._modules()}
         variables, settings = list(script_variables.every(frame)), list(dataset_settings.settings(dataset))
@@ -83,13 +89,15 @@ class LateObjects:
         found = [(one, self._needs(one)) for one in script_variables.every(frame) if self._is_late(one)]
         settings = dataset_settings.settings(self._dataset)
         found += [(one, True) for one in settings if self._first.get(one.path) != _marks(one)]
-        if not found:
+        changes: dict[str, Any] = {"contents": self._contents.export(), "configs": self._configs.export(frame)}
+        changes["hooks"] = self._hooks.export()
+        if not (found or any(changes.values())):
             return {}
         graph = ObjectGraph(self._shared(), self._classes, [])
         variables = {
             one.path: [graph.describe(one.get()), need, self._ids.get(one.path) == id(one.get())] for one, need in found
         }
-        return {"nodes": graph.nodes, "variables": variables}
+        return {"nodes": graph.nodes, "variables": variables, **changes}
 
     def export(self, frame: FrameType | None) -> bytes:
         """For a worker that comes later, or a checkpoint; empty if there is nothing."""
@@ -116,7 +124,8 @@ class LateObjects:
             if state["variables"][path][1]:
                 return text
             script_misuse.tell(path, f"{text}. Here it stays what it was")
-        return ""
+        self._configs.arrive(state.get("configs", {}), frame)
+        return self._hooks.arrive(state.get("hooks", {})) or self._contents.arrive(state.get("contents", {}))
 
     def _put(self, state: dict[str, Any], frame: FrameType | None) -> dict[str, str]:
         """Returns path -> the part that could not be built, of variables that hold something else now."""
@@ -141,6 +150,8 @@ class LateObjects:
             if in_place and type(was) is type(value) and isinstance(was, list | dict | collections.deque):
                 was.clear()  # others may hold it, too
                 was.update(value) if isinstance(was, dict) else was.extend(value)
+            elif in_place and type(was) is type(value) and isinstance(was, torch.nn.Module):
+                vars(was).update(vars(value))
             elif in_place and type(was) is type(value) and dataset_settings.is_table(was) and was.shape == value.shape:
                 was[...] = value
             else:
@@ -171,6 +182,8 @@ class LateObjects:
 
     def _form(self, value: Any) -> object:
         """Equal as long as it goes along in another way, or need not; None for what is never late."""
+        if isinstance(value, torch.nn.Module) and self._is_untracked(value):  # a loss, an augmentation
+            return weakref.ref(value), list(map(outline, value.modules())), [name for name, _ in value.named_buffers()]
         if isinstance(value, _WHOLE):
             return weakref.ref(value)
         if isinstance(value, _CONTAINERS):
@@ -181,6 +194,9 @@ class LateObjects:
         if script_variables.OWN_CLASS[type(value)]:  # its attributes are variables themselves
             return kind_of(value)
         return outline(value) if callable(value) else None
+
+    def _is_untracked(self, module: torch.nn.Module) -> bool:
+        return id(module) not in self._parts and may_build(type(module), self._classes)
 
     def _is_like_weights(self, part: Any) -> bool:
         if type(part) is torch.Tensor:

@@ -6,11 +6,14 @@ the others keep what is otherwise with them: for whoever takes its place, or sta
 
 from __future__ import annotations
 
+import itertools
 import re
 import time
 from collections.abc import Container
 from types import FrameType
 from typing import Any, Protocol
+
+import torch
 
 from reknit.core import msgpack_codec
 from reknit.worker.process import script_misuse
@@ -20,6 +23,10 @@ from reknit.worker.torchrun_script.script_state.script_variables import Kept
 
 _SELDOM = 200
 """In mid epoch it may take one part in so many of the time."""
+
+_FEW = 16
+_ALONE = ""
+"""In place of a path: those of variables that have got a value which is too large to be told."""
 
 _OF_WORKER = re.compile(r"device|gpu|cuda|rank|(^|_)(host|port|pid)(_|$)", re.IGNORECASE)
 """Names of what differs because the worker is another one."""
@@ -37,14 +44,17 @@ class ZeroVariables:
 
     Args:
         first: marks of the script's variables when training began.
+        frame: where it goes through its batches.
 
     Attributes:
         due: process 0 is here, and may have changed something of its own since it was last sent.
         kept: path -> coded values there and here when it was told, of what is otherwise there than here.
     """
 
-    def __init__(self, first: dict[str, object]) -> None:
+    def __init__(self, first: dict[str, object], frame: FrameType | None = None) -> None:
         self.due = False
+        self._large = _large(frame)
+        self._lacking: set[str] = set()  # process 0 alone has made them
         self.kept: dict[str, Any] = {}
         self._sent = first
         self._told: dict[str, Any] = {}  # from here, in this step
@@ -65,8 +75,15 @@ class ZeroVariables:
         with script_variables.as_it_was(kept, frame):
             before, self._sent = self._sent, {}
             changed = script_variables.export(frame, before, self._sent)
+            if made := self._made(frame) - changed.keys():
+                changed[_ALONE] = sorted(made)
         self._told, self._took = changed, time.perf_counter() - self._at
         return changed
+
+    def _made(self, frame: FrameType | None) -> set[str]:
+        """Variables that hold another module, or table of tensors, than when this was last asked."""
+        before, self._large = self._large, _large(frame)
+        return {path for path, one in self._large.items() if before.get(path) != one}
 
     def export_ahead(self, frame: FrameType, most: int) -> bytes:
         """Between two steps: the smallest of what has changed, in `most` bytes. The next `export` has all of it."""
@@ -88,7 +105,9 @@ class ZeroVariables:
             return
         with script_variables.as_it_was(kept, frame):
             here, self._awaited = _values(frame, told), False
-            for path, coded in told.items():
+            if _ALONE in told and told != self._told:
+                self._lacking |= set(told[_ALONE]) - self._made(frame)
+            for path, coded in (pair for pair in told.items() if pair[0] != _ALONE):
                 self.kept.pop(path, None)
                 same = path in here and _same(here[path], value_snapshot.decoded(coded))
                 if not same and not _OF_WORKER.search(path.rpartition(".")[2]):
@@ -108,6 +127,13 @@ class ZeroVariables:
         """This worker does from now on what process 0 does."""
         if self.kept and self._awaited:
             script_misuse.tell("zero", "rank 0 was lost at the end of an epoch: what it alone notes there is missing")
+        for path in sorted(self._lacking):
+            script_misuse.tell(
+                path,
+                f"rank 0 is away, and with it what it alone has put into {path}, which is too large to go along: here "
+                "that is an older value, or none. Let all processes keep it, or save it in a file",
+            )
+        self._lacking.clear()
         if self.kept:
             script_variables.take_over(frame, self.now(frame))
             self.kept = {}
@@ -133,6 +159,17 @@ def merged(base: Any, theirs: Any, ours: Any) -> Any:
 
 def _same(one: Any, other: Any) -> bool:
     return value_snapshot.mark(one) == value_snapshot.mark(other)
+
+
+def _large(frame: FrameType | None) -> dict[str, int]:
+    """Path -> id of modules, and of tables of tensors."""
+    held = ((one.path, one.get()) for one in script_variables.every(frame))
+    return {path: id(one) for path, one in held if isinstance(one, torch.nn.Module) or _is_a_state_dict(one)}
+
+
+def _is_a_state_dict(value: Any) -> bool:
+    pairs = itertools.islice(value.items(), _FEW) if isinstance(value, dict) else ()
+    return any(isinstance(one, torch.Tensor) and str(name).endswith("weight") for name, one in pairs)
 
 
 def _values(frame: FrameType | None, paths: Container[str]) -> dict[str, Any]:

@@ -10,8 +10,13 @@ from reknit.worker.state.tracked import Tracked
 from reknit.worker.torchrun_script.distributed_model import SteeredModel
 
 
-def refuse_sharded(made: list[object]) -> None:
-    """Raises UsageError: the script has made an optimizer of which each process holds a part."""
+def refuse_kinds(made: list[object]) -> None:
+    """Raises UsageError: the script has made an optimizer that is sharded, or wants sparse gradients."""
+    if any(isinstance(one, torch.optim.SparseAdam) for one in made):
+        raise UsageError(
+            "SparseAdam can't be served: the ring sums dense gradients, which do not tell the rows that were used",
+            hint="take Adam, or start the script with `reknit run --restart`",
+        )
     if any(kind.__name__ == "ZeroRedundancyOptimizer" for one in made for kind in type(one).__mro__):
         raise UsageError(
             "ZeroRedundancyOptimizer can't be served: each worker of the ring holds the whole optimizer",

@@ -30,7 +30,7 @@ class FirstContents:
         self.array, self._place = weakref.ref(array), _place(array)
         span = _span(array)
         self._pages = WrittenPages(*span) if span and not read_only_file(*span) else None
-        self._some, self.first = _some(array), mark(array)
+        self._some, self.first = spots(array), mark(array)
 
     def mark(self, array: Any) -> object:
         """As the function `mark`, of this array or one that has taken its place."""
@@ -39,14 +39,14 @@ class FirstContents:
 
     def differ_from(self, array: Any) -> bool:
         """True if it holds anything else."""
-        return _some(array) != self._some or self.mark(array) != self.first
+        return spots(array) != self._some or self.mark(array) != self.first
 
 
 def mark(array: Any) -> object:
     """Return something that is equal as long as shape, type and all bits are."""
     span = _span(array)
     file = read_only_file(*span) if span else None
-    return (file, _place(array)[1:]) if file else (tuple(array.shape), str(array.dtype), _digest(array))
+    return (file, _place(array)[1:]) if file else (tuple(array.shape), str(array.dtype), digest(array))
 
 
 def addresses(array: Any) -> tuple[int, int]:
@@ -71,12 +71,14 @@ def _span(array: Any) -> tuple[int, int] | None:
     return (begin, end) if end - begin >= _LARGE else None
 
 
-def _some(array: Any) -> int:
+def spots(array: Any) -> int:
+    """Return a digest of a few of its numbers."""
     steps = [max(1, size // _SPOTS if axis <= 1 else size) for axis, size in enumerate(array.shape)]
-    return _digest(array[tuple(slice(None, None, step) for step in steps)])
+    return digest(array[tuple(slice(None, None, step) for step in steps)])
 
 
-def _digest(array: Any) -> int:
+def digest(array: Any) -> int:
+    """Return one of all its numbers."""
     found = xxhash.xxh3_64()
     for part in _parts(array):
         if isinstance(part, torch.Tensor):

@@ -243,7 +243,8 @@ def _opened(variables: Iterable[Variable]) -> Iterable[Variable]:
     for one in variables:
         yield one
         if _is_a_librarys(held := one.get()) and not isinstance(held, torch.nn.Module):
-            names = [name for name, value in getattr(held, "__dict__", {}).items() if not isinstance(value, bool)]
+            attributes = getattr(held, "__dict__", {}).items()  # a private flag may say that a cache is filled
+            names = [name for name, value in attributes if not (isinstance(value, bool) and name.startswith("_"))]
             yield from (Variable(f"{one.path}.{name}", held, name) for name in names)
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from reknit.core.errors import UsageError
 from reknit.worker.script import value_snapshot
 from reknit.worker.state.value_bytes import from_bytes, to_bytes
 from reknit.worker.torchrun_script.distributed_model import SteeredModel
@@ -152,7 +153,22 @@ def name_all(models: list[Any], made: list[Any], found: list[tuple[str, torch.nn
         if id(module) not in parts and inside:
             parts |= {id(part) for part in module.modules()}
             add(_NO_NAME.sub("_", path.rpartition("().")[2]).strip("_") or "module", module)
+    held = {id(one) for module in named.values() if isinstance(module, torch.nn.Module) for one in module.parameters()}
+    groups = [group for one in made if _kind(one) == "optimizer" for group in getattr(one, "param_groups", ())]
+    if bare := [one for group in groups for one in group["params"] if id(one) not in held]:  # a learned weight of a loss
+        add("parameters", _module_of(bare))
     return named
+
+
+def _module_of(bare: list[torch.Tensor]) -> torch.nn.Module:
+    """Raises UsageError: one of them is a plain tensor, which no module takes as its parameter."""
+    for one in bare:
+        if not isinstance(one, torch.nn.Parameter):
+            raise UsageError(
+                f"an optimizer trains a tensor of {tuple(one.shape)} that is no torch.nn.Parameter",
+                hint="make it one: torch.nn.Parameter(tensor); or start the script with `reknit run --restart`",
+            )
+    return torch.nn.ParameterList(bare)
 
 
 def _kind(one: Any) -> str:
