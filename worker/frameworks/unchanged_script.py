@@ -28,6 +28,7 @@ _SERVED = (
 )
 """Module of a `Trainer`, its method that trains; module and name of the class that does so in a ring."""
 _MAKES_TRAINER = re.compile(rb"Trainer\b|LightningCLI")
+_COUNTS = re.compile(rb"\b(world_size|WORLD_SIZE|num_devices|num_training_batches)\b|batch_idx(?= *[-+*/%<>]|\s*==)")
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 _OWN_LOOP = "write the loop with the ring's steps (docs/script.md), or start the script with `reknit run --restart`"
 _REFUSED = (
@@ -37,6 +38,18 @@ _REFUSED = (
     ("keras", "Model.fit", f"on torch a Keras model is a torch module: {_OWN_LOOP}"),
 )
 """Module, method that would train without the ring, and what to do instead."""
+
+
+class Seen:
+    """What `serve` has read in the script.
+
+    Attributes:
+        unchanged: it knows nothing of reknit.
+        counts: a name by which it asks how many processes there are, or counts the batches of one; empty: none.
+    """
+
+    unchanged = False
+    counts = ""
 
 
 def serve(script: str, module: bool = False) -> None:
@@ -49,6 +62,8 @@ def serve(script: str, module: bool = False) -> None:
     read = list(sources(script, module))
     packages = {name.partition(".")[0] for _, names in read for name in names}
     texts = b"".join(text for text, _ in read)
+    Seen.unchanged = "reknit" not in packages
+    Seen.counts = found[0].decode() if (found := _COUNTS.search(texts)) else ""
     if packages & {"transformers", "trl", "lightning"} and _MAKES_TRAINER.search(texts) and b"cuda:" not in texts:
         _take_one_gpu()
     for theirs, method, home, name in _SERVED:

@@ -374,9 +374,8 @@ class Flat:
             source = out[at[kind] : at[kind] + n].view(real_shape(parameter))
             at[kind] += n
             fits = source.dtype == parameter.dtype and parameter.device == source.device
-            grads.append(
-                (source, source if fits else torch.empty_like(parameter, memory_format=torch.contiguous_format))
-            )
+            # laid out as the parameter is (channels_last): fused optimizers pair the two by their place in memory
+            grads.append((source, source if fits and parameter.is_contiguous() else torch.empty_like(parameter)))
         return grads
 
 

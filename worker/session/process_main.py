@@ -152,13 +152,13 @@ def _run(order: Order, *, group: bool = False) -> int:
 
 
 def _led(order: Order) -> bool:
-    """Run a script that people start with torchrun or `accelerate launch`; False if it is none."""
+    """Run a script that people start with torchrun, `accelerate launch` or horovodrun; False if it is none."""
     # by name: the agent, which knows this file, must not load torch
     if importlib.import_module("reknit.worker.torchrun_script.recognise").is_for_torchrun(order.script, order.module):
         importlib.import_module("reknit.worker.torchrun_script.run_script").run(order.script, module=order.module)
         return True
-    accelerate = importlib.import_module("reknit.worker.frameworks.accelerate.unchanged_script")
-    return bool(accelerate.serve(order.script, order.module))
+    rooms = (f"reknit.worker.frameworks.{name}.unchanged_script" for name in ("accelerate", "horovod"))
+    return any(importlib.import_module(room).serve(order.script, order.module) for room in rooms)
 
 
 def _as_typed(order: Order) -> None:

@@ -127,7 +127,7 @@ class Ring:
             UsageError: a number is below 1, the dataset is empty or has no length, nothing is tracked.
             RefusedByJob: the job does not let this worker in; the text names the first difference.
         """
-        slots = self._session.context.slots or slots
+        slots = self._session.slots or slots
         return self._session.run(
             batches_of(
                 dataset, micro_batch=micro_batch, slots=slots, epochs=epochs, seed=seed, collate=collate, steps=steps

@@ -58,6 +58,7 @@ class Session:
 
     def __init__(self, context: WorkerContext | None) -> None:
         self.context = context or _alone()  # what the agent said, or that of a world of one
+        self.slots = self.context.slots  # of a step, whatever the script says; 0: as it says
         self.tracked = Tracked()  # the tracked objects
         self.running: Run | None = None  # the run, from `ring.steps` on
         self.run_name = self.context.first_run or self.context.run

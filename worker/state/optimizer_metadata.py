@@ -79,12 +79,13 @@ def load_object(name: str, other: Any, value: Any) -> None:
     except Exception as error:  # the user's own method: whatever it raises, the state did not fit
         raise StateError(f"{name} did not take its state ({type(error).__name__}: {error})") from error
     if isinstance(other, torch.optim.Optimizer):
-        _restore_optimizer_dtypes(other, value)
+        _restore_optimizer_tensors(other, value)
 
 
-def _restore_optimizer_dtypes(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
+def _restore_optimizer_tensors(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
     # Optimizer.load_state_dict casts floating state to the parameter's dtype: fp32 moments of a bf16 parameter would
-    # lose their low bits, so those tensors are put back as they were.
+    # lose their low bits, so those tensors are put back as they were. And they are saved contiguous, but a fused
+    # optimizer pairs them with a channels_last parameter by their place in memory.
     numbers = [number for group in saved["param_groups"] for number in group["params"]]
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     for number, parameter in zip(numbers, parameters, strict=True):
@@ -94,4 +95,6 @@ def _restore_optimizer_dtypes(optimizer: torch.optim.Optimizer, saved: dict[str,
                 continue
             now = state.get(key)
             if isinstance(now, torch.Tensor) and now.dtype != value.dtype:
-                state[key] = value.to(now.device)
+                state[key] = now = value.to(now.device)
+            if isinstance(now, torch.Tensor) and now.shape == parameter.shape and not parameter.is_contiguous():
+                state[key] = torch.empty_like(parameter, dtype=now.dtype, device=now.device).copy_(now)

@@ -103,15 +103,19 @@ class SteeredModel(REAL):
 
     def forward(self, *inputs: Any, **options: Any) -> Any:
         """As the model's own; tensors come to its device, as they do under `DistributedDataParallel`."""
+        return self.through(self.module, *inputs, **options)
+
+    def through(self, call: Callable[..., Any], /, *inputs: Any, **options: Any) -> Any:
+        """The same by `call`, where the script calls the model itself."""
         if not (torch.is_grad_enabled() or torch.compiler.is_compiling()):
             SteeredModel.measures()
         if self.device_ids:
             device = next((p.device for p in self.module.parameters()), None)
             inputs, options = _to(inputs, device), _to(options, device)
         if torch.compiler.is_compiling():
-            return self.module(*inputs, **options)
+            return call(*inputs, **options)
         self.outputs.synced = self.require_backward_grad_sync and not self.outputs.no_sync
-        return self.outputs.of(lambda: self.module(*inputs, **options))
+        return self.outputs.of(lambda: call(*inputs, **options))
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:

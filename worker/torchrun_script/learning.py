@@ -113,7 +113,7 @@ class Learning:
         self._names: dict[str, frozenset[str]] = {}
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._of_modules: dict[str, list[_Buffer]] = {}
-        self._weights: list[float] = []
+        self._weights: list[complex] = []
         self.loss: torch.Tensor | None = None
         self._asks = False
         self._asked = ""  # place of a collective in a round that was taken for one that trains
@@ -269,7 +269,8 @@ class Learning:
             raise UsageError(
                 "the model is not wrapped in DistributedDataParallel: under torchrun each process trains one of its "
                 "own, or sums the gradients itself",
-                hint="write model = DistributedDataParallel(model) before the loop; it sums the gradients",
+                hint="write model = DistributedDataParallel(model) before the loop; it sums the gradients"
+                + (". With Horovod: optimizer = hvd.DistributedOptimizer(optimizer)" * ("horovod" in sys.modules)),
             )
         at = self._loop()
         feed = self._fetched.feed
@@ -298,11 +299,9 @@ class Learning:
             if held.get(name) is not buffer or not torch.equal(buffer, value):
                 if not self._asks:
                     check_buffers.say_if_merged(module, name, buffer)
-                with torch.no_grad():
-                    held[name] = buffer.copy_(value)
-        with torch.no_grad():
-            for buffer, value in self._buffers:
-                buffer.copy_(value)
+                held[name] = _put_back(buffer, value)
+        for buffer, value in self._buffers:
+            _put_back(buffer, value)
         script_variables.put_back(self._kept[at.place.id])
         given: dict[int, tuple[Any, Any]] = {}
         for call in self._calls:
@@ -359,7 +358,13 @@ def _buffers(frame: FrameType) -> list[_Buffer]:
     return [(part, name, buffer, buffer.detach().clone()) for part, name, buffer in held if buffer is not None]
 
 
-def _weights() -> list[float]:
+@torch.no_grad()
+def _put_back(buffer: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+    """An observer for quantization has resized it."""
+    return (buffer if buffer.shape == value.shape else buffer.resize_(value.shape)).copy_(value)
+
+
+def _weights() -> list[complex]:
     """A number of each model: no version tells of changes through `.data`."""
     models = (next(model.parameters(), None) for model in SteeredModel.made)
-    return [float(p.detach().reshape(-1)[0]) for p in models if p is not None and p.numel()]
+    return [complex(p.detach().reshape(-1)[0]) for p in models if p is not None and p.numel()]

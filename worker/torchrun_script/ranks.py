@@ -38,6 +38,7 @@ class Ranks:
         changed: it has changed variables where it is.
         was_zero: it has what rank 0 has; `late`: not yet at the newest `settle`, so it may have missed its work.
         objects: that the first one has made before training, and this one has not.
+        left_to: who was 0 when the script heard, behind the newest step, that it is not; `who`: tells who is now.
         stands_up: called when this worker begins to answer 0: a first one, too, may come after another.
     """
 
@@ -45,7 +46,8 @@ class Ranks:
         self.first = first
         self.number = 0 if first else max(1, number)
         self._acts = acts
-        self.stood_in = False
+        self.stood_in, self.left_to = False, ""
+        self.who: Callable[[], str] = lambda: ""
         self.turn: Callable[[], int | None] = lambda: None
         self.summand: Callable[[], int] = lambda: 0
         self.acted = self.changed = self._acted_last = False
@@ -64,6 +66,7 @@ class Ranks:
         acts = self.was_zero if self._held else self._acts()
         begins, self._acted_last = acts and not self._acted_last, acts
         self.acted = self.acted or acts
+        self.left_to = "" if acts else self.left_to or self.who()
         if begins and not self.first:
             self.stood_in = True
         if acts and not self.was_zero and threading.get_ident() == self._thread and self.between_steps():
@@ -73,7 +76,7 @@ class Ranks:
 
     def settle(self) -> None:
         """A step is complete: who stands in for the first one from here on has what that one has."""
-        acts, self.late = self.zero, False
+        acts, self.late, self.left_to = self.zero, False, ""
         if acts == self.was_zero:
             return
         self.was_zero = acts

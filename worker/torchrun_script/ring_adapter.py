@@ -81,7 +81,9 @@ class RingRun:
         self._sampler = SamplerEpoch(slots)
         self._first = FirstLoader(loader) if isinstance(loader, DataLoader) else None
         self._ring.track(**objects, sampler=self._sampler)
-        self.tracked.broadcast = {n for n, x in objects.items() if isinstance(x, SteeredModel) and x.has_buffers_of_zero}
+        self.tracked.broadcast = {
+            n for n, x in objects.items() if isinstance(x, SteeredModel) and x.has_buffers_of_zero
+        }
         self._rounds, self._batch = rounds, slots.batch
         self._place, self._own = slots.place, own
         self._batches = slots.batches(size=self.size, epochs=unknown_number_of_epochs.EPOCHS)

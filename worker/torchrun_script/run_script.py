@@ -125,6 +125,7 @@ class Processes:
             )
         if self.run is None:
             self.run = RingRun(self.size)
+            self.ranks.who = self.run.zero
             self.driver.join(self.run)
             self._calls = _Collectives(self, self.run)
             self.scope.join(self._calls)
@@ -170,6 +171,12 @@ class Processes:
             self.scope.join(None)
             process_group.end()
             self.run.end(error)
+            if error is None and self.ranks.left_to and self.ranks.left_to not in self.run.session.members:
+                script_misuse.tell(
+                    "zero at the end",
+                    f"rank 0 ({self.ranks.left_to}) was lost behind the last step: files that it writes there may be "
+                    "missing, or older ones. `reknit checkpoints export` has the weights",
+                )
 
 
 class _Started:
@@ -242,10 +249,7 @@ def run(script: str, *, module: bool = False, prepare: Callable[[Processes], Non
 
 
 def _size(context: WorkerContext | None) -> int:
-    """How many processes torchrun would start for the same flags, unless `--slots` says it."""
-    if context is None:
-        return int(os.environ.get("WORLD_SIZE", "1"))
-    return context.slots or max(1, context.nproc_per_node) * max(1, context.max_nodes)
+    return int(os.environ.get("WORLD_SIZE", "1")) if context is None else context.processes
 
 
 def _environment(processes: Processes) -> None:

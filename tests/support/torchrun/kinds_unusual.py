@@ -141,6 +141,28 @@ def loss_of_rank_0():
         step(loss)
 
 
+def channels_last():
+    torch.manual_seed(1)
+    use(torch.nn.Unflatten(1, (2, 1, 3)), torch.nn.Conv2d(2, 2, (1, 3)), torch.nn.Flatten())
+    global optimizer
+    optimizer = torch.optim.AdamW(model.to(memory_format=torch.channels_last).parameters(), 0.01, fused=True)
+    train(loader)
+
+
+class Spectral(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(4, dtype=torch.cfloat))
+
+    def forward(self, x):
+        return torch.fft.irfft(torch.fft.rfft(x) * self.weight)
+
+
+def complex_weights():
+    use(Spectral(), torch.nn.Linear(6, 2))
+    train(loader)
+
+
 # Buffers
 
 
@@ -198,6 +220,17 @@ def sampler_cut_when_made():
     blocks.set_epoch(0)
     blocks.set_epoch = None
     train(DataLoader(Numbers(), batch_size=4, sampler=blocks))
+
+
+class Growing(Blocks):
+    def __len__(self):
+        return 16 + 8 * min(self.epoch, 1)
+
+
+def sampler_grows():
+    growing = Growing()
+    growing.set_epoch(0)
+    train(DataLoader(Numbers(), batch_size=4, sampler=growing), lambda epoch: growing.set_epoch(epoch + 1))
 
 
 # What is changed in mid training
@@ -280,6 +313,10 @@ def hook_made_late():
     train(loader, lambda epoch: epoch or model.module[0].weight.register_hook(lambda gradient: gradient / 2))
 
 
+def layer_replaced():
+    train(loader, lambda epoch: epoch or model.module.add_module("1", torch.nn.ReLU()))
+
+
 # Rank 0, and logs
 
 
@@ -308,8 +345,15 @@ def best_of_rank_0():
     print(best)
 
 
-def dies_before_the_end():
+def dies_at_the_end():
     train(loader)
+
+
+def dies_unwaited():
+    train(loader)
+    if rank == 0:
+        die_once()
+    print("done")
 
 
 def dies_after_the_end():
@@ -317,13 +361,12 @@ def dies_after_the_end():
     dist.destroy_process_group()
     if rank == 0:
         die_once()
-        save(model)
     raise SystemExit
 
 
 globals()[kind]()
 if rank == 0:
-    if kind == "dies_before_the_end":
+    if kind == "dies_at_the_end":
         die_once()
     save(model)
 dist.destroy_process_group()

@@ -47,7 +47,7 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
         if not workers:
             subprocess.run([sys.executable, str(script), str(folder), "20", "0"], env=env, check=True, timeout=100)
         else:
-            flags = ("--job", kind, "--node", "n", "--nproc-per-node", "3")
+            flags = ("--job", kind, "--node", "n", "--nproc-per-node", "3", "--slots", "1")
             run = place.start("run", *flags, str(unchanged), str(folder), "20", "0.5", env=env)
             steered_jobs.kill_some(place, kind, run, kills=3, workers=3, chance=random.Random(kind))
             assert run.wait(120) == 0, run.shown

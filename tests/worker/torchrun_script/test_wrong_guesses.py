@@ -62,7 +62,33 @@ REFUSED |= {
     "sharded_optimizer": "ZeroRedundancyOptimizer can't be served",
 }
 SAID |= {"head_not_wrapped": "head.weight is trained outside of DistributedDataParallel"}
-QUICK = {"running_mean", "prefetcher_counts", "two_loaders", "drawn_from_shard", "evaluates_shard"}
+SERVED += ["never_zeroed", "outside_the_optimizer", "zeroed_by_hand", "zeroed_in_place", "channels_last"]
+SERVED += ["complex_weights", "codebook", "sampler_told_its_epoch"]
+GOES_ALONG += ["outside_the_optimizer", "zeroed_by_hand", "channels_last", "sampler_told_its_epoch", "samples_changed"]
+REFUSED |= {
+    "zeroed_at_times": "is zeroed after some optimizer steps, and not before step 3",
+    "plain_tensor": "that is no torch.nn.Parameter",
+    "sparse_adam": "SparseAdam can't be served",
+    "sampler_cut_when_made": "Blocks gives the same samples whatever its rank is set to",
+}
+SAID |= {
+    "clamped_between_rounds": "changes gradients between two calls of loss.backward()",
+    "bare_parameter": "parameters.0 is trained outside of DistributedDataParallel",
+    "codebook_of_each": "the buffer centre of Codebook changes in the step",
+    "sampler_grows": "the sampler gives 24 batches in this epoch, and gave 16 in the first",
+    "metric_of_training": "all_gather: of training a worker has some of the micro-batches only",
+}
+MORE_EPOCHS = ["padded_batches", "data_changed", "never_zeroed", "zeroed_in_place", "tensors_changed", "loss_settings"]
+MORE_EPOCHS += ["configuration", "flag_of_a_library"]
+QUICK = {
+    "zeroed_at_times",
+    "sampler_cut_when_made",
+    "running_mean",
+    "prefetcher_counts",
+    "two_loaders",
+    "drawn_from_shard",
+    "evaluates_shard",
+}
 pytestmark = pytest.mark.timeout(280)
 
 
@@ -151,19 +177,52 @@ def test_draws_from_what_did_not_go_along_are_refused(place: Place, killed: bool
 
 
 @pytest.mark.slow
-def test_audits_find_what_the_source_does_not_show(place: Place) -> None:
-    run = steered_jobs.start(place, "behind_exec", epochs=1, workers=2)
+@pytest.mark.parametrize("kind", ["behind_exec", "loss_of_rank_0"])
+def test_audits_find_what_the_source_does_not_show(place: Place, kind: str) -> None:
+    run = steered_jobs.start(place, kind, epochs=1, workers=2)
     assert run.wait() != 0, run.shown
     assert "gradient" in run.shown
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["dies_before_broadcast", "dies_before_saving", "dies_in_a_helper"])
+@pytest.mark.parametrize("kind", ["dies_before_broadcast", "dies_before_saving", "dies_in_a_helper", "dies_at_the_end"])
 def test_rank_0_dies_while_the_others_wait_for_it(place: Place, kind: str) -> None:
     run = steered_jobs.start(place, kind, epochs=4, workers=3, pause=1.0)
     assert run.wait() == 0, run.shown
     assert set(re.findall(r"(n-\d) died", run.shown)) == {"n-0"}, run.shown
     steered_jobs.assert_same(steered_jobs.weights(place, kind, 3), steered_jobs.alone(place, kind, epochs=4))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "code", "said"),
+    [
+        ("best_of_rank_0", 0, "with it what it alone has put into best_of_rank_0().best"),
+        ("dies_unwaited", 0, "rank 0 (n-0) was lost behind the last step"),
+        ("dies_after_the_end", 1, "training completed, but the script failed after it"),
+    ],
+)
+def test_what_is_lost_with_rank_0_is_said(place: Place, kind: str, code: int, said: str) -> None:
+    run = steered_jobs.start(place, kind, epochs=4, workers=2, pause=0.1)
+    assert run.wait() == code, run.shown
+    assert said in run.shown
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "said"),
+    [
+        ("hook_made_late", "a hook on the gradient of model.module.0.weight was put in or taken out in mid training"),
+        ("layer_replaced", "the layer model.module.1 was put in or taken out in mid training"),
+        ("objects_changed", "the dataset.boxes was changed in mid training, and cannot go along"),
+    ],
+)
+def test_going_on_is_refused(place: Place, kind: str, said: str) -> None:
+    run = steered_jobs.start(place, kind, epochs=2, workers=1)
+    assert run.wait() == 0, run.shown
+    run = steered_jobs.start(place, kind, epochs=3, workers=1, flags=("--resume",))
+    assert run.wait() != 0, run.shown
+    assert said in run.shown
 
 
 @pytest.mark.slow
@@ -177,7 +236,7 @@ def test_rank_0_is_handed_over_without_a_gap(place: Place) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["padded_batches", "data_changed"])
+@pytest.mark.parametrize("kind", MORE_EPOCHS)
 def test_goes_on_with_more_epochs(place: Place, kind: str) -> None:
     for epochs, flags in ((2, ()), (3, ("--resume",))):
         run = steered_jobs.start(place, kind, epochs=epochs, workers=2, flags=flags)

@@ -60,6 +60,7 @@ class SamplerOrder:
         self._seed, self._seed_all = seed, seed_all
         self._epochs: dict[int, Drawn] = {}
         self.follows = False  # the sampler is in the epoch that the script has told it, not in that of the ring
+        self.refitted: Callable[[int], None] = lambda _: None  # told of an epoch with another number of batches
         self._counts_itself = False  # `self.epoch += 1` in __iter__: that is lost with the copy
         self._count = 0
         self._samples, self._batch = samples, size or 1
@@ -95,6 +96,7 @@ class SamplerOrder:
         with nullcontext() if type(self._sampler) is DistributedSampler and self._size else random_numbers_kept():
             batches = self._stretch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
+            self.refitted(len(batches))
             try:
                 batches = fit(batches, self._count)
             except ValueError as error:
@@ -167,7 +169,8 @@ class SamplerOrder:
             raise UsageError(
                 f"{type(self._sampler).__name__} gives the same samples whatever its rank is set to: it has taken its "
                 "share when it was made, and a worker computes the batches of several processes",
-                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does",
+                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does; "
+                "or start the script with `reknit run --restart`",
             )
 
     def _seed_for(self, epoch: int) -> int:

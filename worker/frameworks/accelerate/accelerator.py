@@ -157,7 +157,7 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
             raise UsageError(
                 f"accelerator.num_processes after accelerator.{self._summed} in an evaluation: each worker has gone "
                 "through the whole set there, and there is nothing to divide by",
-                hint='use gather_for_metrics, or accelerator.reduce(…, "mean")',
+                hint='take the mean of what is gathered, or accelerator.reduce(…, "mean")',
             )
         return int(self.state.num_processes)
 
@@ -174,6 +174,7 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
         """
         if self._reading.alone:
             self._reading.gathers += 1
+            self._summed = "gather of a single number" if getattr(tensor, "ndim", None) == 0 else self._summed
             return recursively_apply(lambda one: one.contiguous().clone().reshape(one.shape or (1,)), tensor)
         if self.driver.behind_gradient():
             return recursively_apply(functools.partial(self._of_step, repeat=int(self.state.num_processes)), tensor)

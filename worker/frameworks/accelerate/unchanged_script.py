@@ -50,6 +50,9 @@ def _prepare(processes: Processes) -> None:
     ours = module.RingAccelerator
     ours.driver = processes.driver
     processes.function = lambda function: function  # an evaluation has all batches: nobody is to be run for it
+    processes.scope.how_to_evaluate = (
+        "call accelerator.gather_for_metrics inside the loop over the batches, and nothing that gathers behind it"
+    )
     shared = importlib.import_module("reknit.worker.frameworks.accelerate.shared_evaluation")
     processes.shares = functools.partial(shared.SharedEvaluation, processes.driver, processes.others)
     for name in ("accelerate", "accelerate.accelerator"):

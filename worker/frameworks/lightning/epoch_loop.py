@@ -148,7 +148,7 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         except Interrupted as error:
             raise Stopped from error
         if self._last is None:
-            self._batches.look_at(self.ring, "accumulate_grad_batches")
+            self._batches.say(self.ring, "accumulate_grad_batches")
         self._last = step
         strategy = self.trainer.strategy
         if strategy.lead != self.ring.lead:
@@ -184,7 +184,7 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         epochs = trainer.max_epochs if trainer.max_epochs > 0 else -(-trainer.max_steps // self._batches.steps)
         self._total = epochs * self._batches.steps
         seed = torch.initial_seed() & 0x7FFFFFFF
-        self._steps = self.ring.steps(loader, slots=self._batches.slots, epochs=epochs, seed=seed, done=done)
+        self._steps = self._batches.ring_steps(self.ring, loader, epochs=epochs, seed=seed, done=done)
 
     def _users_objects(self) -> dict[str, Any]:
         """What may be of a class of the user's, by name."""

@@ -10,8 +10,8 @@ from typing import Any
 
 import lightning
 
-from reknit.core.errors import UsageError
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
+from reknit.worker.frameworks.accumulation_steps import processes
 from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import join
 
@@ -43,7 +43,7 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
         strategy = RingStrategy.take(self.strategy)
         context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
         if context is not None:
-            self._take_slots(context.slots)
+            self._stand_for(processes(context))
             strategy.be_lead(lead=False)  # nobody is before the first step
         if context is not None and context.keep_best:
             script_misuse.tell(
@@ -61,17 +61,9 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
                 raise error.__cause__ or error from None
             loop.end()
 
-    def _take_slots(self, slots: int) -> None:
-        """`reknit run --slots 8` means the batches of 8 processes; what counts batches was meant for each of them."""
-        if not slots:
-            return
-        times, rest = divmod(slots, self.accumulate_grad_batches)
-        if rest:
-            raise UsageError(
-                f"a step has {slots} slots, and accumulate_grad_batches is {self.accumulate_grad_batches}",
-                hint="--slots is the number of batches a step, of all processes together: a multiple of it",
-            )
-        self.accumulate_grad_batches = slots
+    def _stand_for(self, times: int) -> None:
+        """A step has the batches of so many processes; what counts batches was meant for each of them."""
+        self.accumulate_grad_batches *= times
         for name in ("val_check_interval", "limit_train_batches"):
             if isinstance(getattr(self, name), int) and not isinstance(getattr(self, name), bool):
                 setattr(self, name, getattr(self, name) * times)

@@ -27,7 +27,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from reknit.core.errors import UsageError
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
-from reknit.worker.frameworks.accumulation_steps import MicroBatches
+from reknit.worker.frameworks.accumulation_steps import MicroBatches, processes
 from reknit.worker.frameworks.loader import first_batch, ring_loader
 from reknit.worker.frameworks.user_attributes import OwnAttributes
 from reknit.worker.process import script_misuse
@@ -56,6 +56,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
     _last: Step | None = None
     _accumulation: Accumulation
     _is_lead = True
+    _steps_of_one = 0
 
     def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **options: Any) -> Any:
         """Train, as `transformers.Trainer.train`; once in a script.
@@ -64,8 +65,8 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
             UsageError: something was asked for that cannot be had in a ring; says what to do.
         """
         context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
-        if context is not None and context.slots:
-            self.args.gradient_accumulation_steps = context.slots
+        self._steps_of_one = self._steps_of_one or self.args.gradient_accumulation_steps  # it may be called again
+        self.args.gradient_accumulation_steps = self._steps_of_one * processes(context)
         unsupported_options.check(self)
         if resume_from_checkpoint is True:  # a worker that is started while the lead writes finds half of one
             resume_from_checkpoint = newest_checkpoint(self.args.output_dir)
@@ -105,7 +106,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         assert self._steps is not None
         for step in self._steps:
             if self._last is None:
-                self._accumulation.batches.look_at(self.ring, "gradient_accumulation_steps")
+                self._accumulation.batches.say(self.ring, "gradient_accumulation_steps")
             if (self._last is None or self._last.epoch != step.epoch) and hasattr(train_dataloader, "set_epoch"):
                 train_dataloader.set_epoch(step.epoch)
             self._last = step
@@ -148,7 +149,8 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         seed = args.seed if args.data_seed is None else args.data_seed
         script_misuse.spare("unread")  # the loop is not the script's; `own` has what it keeps in its classes
         done = self.state.global_step  # not 0 if the user resumes from a checkpoint of the Trainer's
-        self._steps = self.ring.steps(loader, slots=slots, epochs=self.state.num_train_epochs, seed=seed, done=done)
+        epochs = self.state.num_train_epochs
+        self._steps = self._accumulation.batches.ring_steps(self.ring, loader, epochs=epochs, seed=seed, done=done)
 
     def _accumulate(self, model: torch.nn.Module, step: Step) -> None:
         """Compute this worker's micro-batches; afterwards the gradient is there, on each worker."""

@@ -11,7 +11,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 from reknit.core.errors import UsageError
 from reknit.worker.script import value_snapshot
 
-from .script_loader_adapter import HasSteps
+from .script_loader_adapter import HasSteps, is_torchs
 
 _DEEPEST = 3
 _HINT = "a run has one dataset and one batch size: make a run of each part, or start it with `reknit run --restart`"
@@ -31,7 +31,7 @@ class FirstLoader:
         """
         other = [name for name, size in _sizes(loader).items() if size != self._sizes[name]]
         first, sampler = _sampler(self._loader), _sampler(loader)
-        follows = type(first) is type(sampler) is DistributedSampler
+        follows = is_torchs(first) and is_torchs(sampler)
         if not follows and not isinstance(loader, HasSteps) and not _alike(first, sampler):
             other.append("sampler")
         if not _alike(self._loader.collate_fn, loader.collate_fn):
@@ -50,7 +50,7 @@ def _sizes(loader: DataLoader[Any]) -> dict[str, Any]:
     inner, sampler = loader.batch_sampler, _sampler(loader)
     sizes = {name: type(inner) is BatchSampler and getattr(inner, name) for name in ("batch_size", "drop_last")}
     sizes["batch_size"] = getattr(loader, "total_batch_size", sizes["batch_size"])  # Accelerate's
-    return sizes | {"number of samples": type(sampler) is DistributedSampler and sampler.total_size}
+    return sizes | {"number of samples": is_torchs(sampler) and sampler.total_size}
 
 
 def _alike(one: Any, other: Any, depth: int = 0) -> bool:

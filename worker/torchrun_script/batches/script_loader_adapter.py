@@ -7,6 +7,7 @@ part of the state: a worker that comes in mid epoch has it before it draws.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, Protocol, runtime_checkable
 
@@ -16,6 +17,7 @@ from reknit.core.errors import UsageError
 from reknit.worker.data.batches import Batches
 from reknit.worker.data.choose_batches import batches_of
 from reknit.worker.data.loader.loader_batches import LoaderBatches
+from reknit.worker.process import script_misuse
 
 from .iterations_per_step import cut
 
@@ -113,7 +115,7 @@ class StepsLoader:
         if isinstance(self.loader.sampler, Followed):
             self.loader.sampler.follows = True
         if isinstance(batches, LoaderBatches) and batches.order is not None and _has_ranks(self.sampler):
-            batches.order.follows = True
+            batches.order.follows, batches.order.refitted = True, functools.partial(_say_refitted, batches.order.count)
             batches.order.forget()
         return batches
 
@@ -180,7 +182,7 @@ def of_steps(loader: Any, *, size: int, rounds: int) -> Steps:
             f"the {type(shared).__name__} is made for {shared.num_replicas} processes, and the run has {size}",
             hint="leave num_replicas out, or take it from dist.get_world_size()",
         )
-    if type(sampler) is not DistributedSampler or batch is None:
+    if not is_torchs(sampler) or batch is None:
         if rounds > 1:
             raise UsageError(
                 f"several batches a step from a {type(shared).__name__}",
@@ -202,6 +204,23 @@ def of_steps(loader: Any, *, size: int, rounds: int) -> Steps:
         **(processes if loader.num_workers else {}),
     )
     return StepsLoader(slots, batch, sampler)
+
+
+def is_torchs(sampler: Any) -> bool:
+    """True for a `DistributedSampler`, and for a subclass that gives what that gives."""
+    kind: Any = type(sampler)
+    same = ("__iter__", "__len__", "set_epoch")
+    return isinstance(sampler, DistributedSampler) and all(
+        getattr(kind, name) is getattr(DistributedSampler, name) for name in same
+    )
+
+
+def _say_refitted(first: int, now: int) -> None:
+    script_misuse.tell(
+        "refitted",
+        f"the sampler gives {now} batches in this epoch, and gave {first} in the first. Each epoch has as many steps "
+        "here, so batches are joined or halved: all samples are used, in other steps than under torchrun",
+    )
 
 
 def _has_ranks(sampler: Any) -> bool:

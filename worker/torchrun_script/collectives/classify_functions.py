@@ -11,13 +11,13 @@ from collections import defaultdict
 from types import CodeType
 
 _MEETS = re.compile(
-    r"(all_)?(reduce|gather)(_\w+)?|reduce_scatter\w*|all_to_all\w*|broadcast\w*|scatter\w*|(monitored_)?barrier"
+    r"(all_?|grouped_all)?(reduce|gather)(_\w*)?|reduce_scatter\w*|all_to_all\w*|broadcast\w*|scatter\w*|(monitored_)?barrier"
     r"|compute|sync\w*"
 )
 """torch.distributed's collectives, and what libraries call that use them: `metric.compute()`."""
 _TRAINS = re.compile(r"backward|zero_grad|\w*optimi[sz]er\w*|\w*scaler\w*")
 _SEEDS = re.compile(r"\w*seed\w*", re.IGNORECASE)
-_SETS_UP = re.compile(r"init_process_group|DistributedDataParallel|DDP")
+_SETS_UP = re.compile(r"init_process_group|DistributedDataParallel|DDP|DistributedOptimizer")
 
 
 class FunctionKinds:

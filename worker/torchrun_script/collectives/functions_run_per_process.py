@@ -74,7 +74,7 @@ class CollectiveScope:
     """See the module; the `Exchange` of a script's process group."""
 
     def __init__(self) -> None:
-        self.shards = RankShards()
+        self.shards, self.how_to_evaluate = RankShards(), _A_FUNCTION
         self.was_zero: Callable[[], bool] = lambda: True  # see `Ranks`
         self._joined: Script | None = None
         self._kinds = FunctionKinds()
@@ -346,8 +346,8 @@ class CollectiveScope:
         if self._loose and of_all and not self._script.in_step():
             raise UsageError(
                 f"{given.where}: a collective over values from the batches that were read at {self._loose}",
-                hint=f"there they were read by one process only. To evaluate, {_A_FUNCTION}; in a training step leave "
-                "it out, or start the script with `reknit run --restart`",
+                hint=f"there they were read by one process only. To evaluate, {self.how_to_evaluate}; in a training "
+                "step leave it out, or start the script with `reknit run --restart`",
             )
         return measuring[0] if measuring else None
 

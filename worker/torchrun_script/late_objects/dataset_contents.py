@@ -117,7 +117,8 @@ def _told(value: Any, path: str) -> bytes | int:
 def _digest(value: Any) -> int:
     """0: what it holds cannot be seen."""
     if is_array(value):
-        value = tuple(value.shape), (array_changes.spots if value.nbytes > _MOST_HASHED else array_changes.digest)(value)
+        digest = array_changes.spots if value.nbytes > _MOST_HASHED else array_changes.digest
+        value = tuple(value.shape), digest(value)
     return content_digest.digest(value)
 
 

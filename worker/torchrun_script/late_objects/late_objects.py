@@ -29,7 +29,7 @@ from reknit.worker.torchrun_script.script_state import array_changes, script_var
 from . import dataset_settings
 from .config_changes import ConfigChanges
 from .dataset_contents import DatasetContents
-from .late_hooks import LateHooks
+from .model_changes import ModelChanges
 from .object_graph import ObjectGraph, key_of, kind_of, may_build, outline
 
 _WHOLE = (torch.nn.Module, LRScheduler, torch.amp.GradScaler)
@@ -70,7 +70,7 @@ class LateObjects:
         self._there: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._shapes = {one.shape for _, part in self._modules() for one in part.parameters(False) if one.dim() > 1}
         self._parts = {id(part) for _, part in self._modules()}
-        self._hooks = LateHooks(dict(self._modules()))
+        self._models = ModelChanges(self._modules)
         self._classes: set[type] = {type(part) for _, part in self._modules()}
         self._classes |= {type(vars(part).get("config")) for _, part in self._modules()}
         variables, settings = list(script_variables.every(frame)), list(dataset_settings.settings(dataset))
@@ -90,7 +90,7 @@ class LateObjects:
         settings = dataset_settings.settings(self._dataset)
         found += [(one, True) for one in settings if self._first.get(one.path) != _marks(one)]
         changes: dict[str, Any] = {"contents": self._contents.export(), "configs": self._configs.export(frame)}
-        changes["hooks"] = self._hooks.export()
+        changes["models"] = self._models.export()
         if not (found or any(changes.values())):
             return {}
         graph = ObjectGraph(self._shared(), self._classes, [])
@@ -125,7 +125,7 @@ class LateObjects:
                 return text
             script_misuse.tell(path, f"{text}. Here it stays what it was")
         self._configs.arrive(state.get("configs", {}), frame)
-        return self._hooks.arrive(state.get("hooks", {})) or self._contents.arrive(state.get("contents", {}))
+        return self._models.arrive(state.get("models", {})) or self._contents.arrive(state.get("contents", {}))
 
     def _put(self, state: dict[str, Any], frame: FrameType | None) -> dict[str, str]:
         """Returns path -> the part that could not be built, of variables that hold something else now."""

@@ -20,7 +20,7 @@ _IS_ZERO = re.compile(
     r"|([\w.]+\.)?(is_(main|master|primary)(_process)?|master_process)(\(\w*\))?",
     re.IGNORECASE,
 )
-_WAITS = re.compile(r"([\w.]+\.)?(barrier|broadcast|broadcast_object_list)")
+_WAITS = re.compile(r"([\w.]+\.)?(barrier|broadcast|broadcast_object_list|destroy_process_group)")
 _PURE = re.compile(r"torch\.(\w*[tT]ensor|zeros|ones|empty)|int|float|bool|.*\.(to|cuda|item)")
 _LOADS = re.compile(r".*\b(load\w*|from_pretrained)")
 

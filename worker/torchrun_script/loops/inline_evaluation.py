@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 
 NAME = re.compile(r"evaluation_\d+")
 """Of such functions, by their lines."""
-_SUMS_UP = re.compile(r"(all_)?(reduce|gather)(_\w+)?|reduce_scatter\w*")
+_SUMS_UP = re.compile(r"(all_?|grouped_all)?(reduce|gather)(_\w*)?|reduce_scatter\w*")
 _TRAINS = re.compile(r"backward|step|zero_grad|unscale_|update|clip_grad\w*|train\w*|fit")
 """What is called in a training step, or does one."""
 _METER = re.compile(r"\w*(meter|metric|loss|acc|top\d|bar|progress)\w*", re.IGNORECASE)

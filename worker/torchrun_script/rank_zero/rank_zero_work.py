@@ -46,5 +46,6 @@ def until_done(
         while 0 not in others.known(0) and not ranks.zero:
             others.wait()
         if (done := others.known(0).get(0)) is not None:
+            ranks.left_to = ""
             variables.hear_ahead(done.tensors[0].numpy().tobytes(), frame)
             return

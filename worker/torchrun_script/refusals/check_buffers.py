@@ -11,7 +11,9 @@ from reknit.worker.torchrun_script.distributed_model import SteeredModel
 
 def say_if_merged(module: torch.nn.Module, name: str, buffer: torch.Tensor) -> None:
     """Say it if each process would have one of its own; the step has no collective that could make them alike."""
-    of_zero = any(module is part for model in SteeredModel.made if model.has_buffers_of_zero for part in model.modules())
+    of_zero = any(
+        module is part for model in SteeredModel.made if model.has_buffers_of_zero for part in model.modules()
+    )
     cache = name in module._non_persistent_buffers_set  # noqa: SLF001 - it has no public name
     if buffer.is_floating_point() and not (of_zero or cache or is_norm(module)):
         script_misuse.tell(

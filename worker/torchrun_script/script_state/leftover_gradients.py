@@ -103,7 +103,7 @@ class LeftOver:
 
     def _made(self, number: int) -> torch.Tensor:
         one = self._parameters[number]
-        return self._copies[number].to(one, copy=True) if number in self._copies else torch.zeros_like(one)
+        return torch.empty_like(one).copy_(self._copies[number]) if number in self._copies else torch.zeros_like(one)
 
     def state_dict(self) -> dict[str, Any]:
         """As it was when the step began, or as it is behind it; tensors by the number of the parameter."""

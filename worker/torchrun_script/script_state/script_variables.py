@@ -40,7 +40,7 @@ _MANY = 10_000
 _DEEPEST = 4
 _MOST = 3000
 """Values that are looked at."""
-_LIKE_OWN = ("timm.utils.",)
+_LIKE_OWN = ("timm.utils.", "horovod.")
 """Libraries whose objects hold what scripts write down themselves elsewhere: meters, the best so far."""
 _MISSING: Any = object()
 _Container = (list, dict, set, collections.deque)

@@ -155,7 +155,9 @@ def name_all(models: list[Any], made: list[Any], found: list[tuple[str, torch.nn
             add(_NO_NAME.sub("_", path.rpartition("().")[2]).strip("_") or "module", module)
     held = {id(one) for module in named.values() if isinstance(module, torch.nn.Module) for one in module.parameters()}
     groups = [group for one in made if _kind(one) == "optimizer" for group in getattr(one, "param_groups", ())]
-    if bare := [one for group in groups for one in group["params"] if id(one) not in held]:  # a learned weight of a loss
+    if bare := [
+        one for group in groups for one in group["params"] if id(one) not in held
+    ]:  # a learned weight of a loss
         add("parameters", _module_of(bare))
     return named
 

@@ -124,6 +124,11 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
         """A world of one, without a launcher."""
         return not self.endpoint.url
 
+    @property
+    def processes(self) -> int:
+        """How many torchrun would start for the same flags, unless `--slots` says it."""
+        return self.slots or max(1, self.nproc_per_node) * max(1, self.max_nodes)
+
 
 C = TypeVar("C", Endpoint, AgentContext, WorkerContext)
 
