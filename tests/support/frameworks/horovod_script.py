@@ -1,8 +1,8 @@
 """Scripts as people write them for horovodrun: `horovod_script.py KIND EPOCHS FOLDER [PAUSE]`."""
 
-import os
 import sys
 import time
+from pathlib import Path
 
 import torch
 import torch.nn.functional as F
@@ -26,7 +26,7 @@ history = []
 def save():
     if hvd.rank() == 0:
         torch.save({"model": model.state_dict(), "history": torch.tensor(history)}, f"{folder}/{kind}.new")
-        os.replace(f"{folder}/{kind}.new", f"{folder}/{kind}.pt")
+        Path(f"{folder}/{kind}.new").replace(f"{folder}/{kind}.pt")
 
 
 def metric_average(value, name):

@@ -54,7 +54,7 @@ class Op(enum.Enum):
 Average, Sum, Min, Max, Product, Adasum = Op
 
 
-def allreduce(
+def allreduce(  # noqa: PLR0917 - Horovod's signature
     tensor: torch.Tensor,
     average: bool | None = None,
     name: str | None = None,  # noqa: ARG001 - Horovod pairs calls by it; here they come in the same order

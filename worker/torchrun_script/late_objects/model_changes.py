@@ -31,7 +31,7 @@ class ModelChanges:
         return found
 
     def export(self) -> dict[str, int | str]:
-        """What has changed -> the class of a layer, or how many hooks more there are: rank 0 may have begun with some."""
+        """What has changed -> the class of a layer, or how many hooks more: rank 0 may have begun with some."""
         found: dict[str, int | str] = {}
         for name, now in self._now().items():
             if now != (first := self._first.get(name, 0)):
