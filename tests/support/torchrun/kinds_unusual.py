@@ -142,10 +142,11 @@ def loss_of_rank_0():
 
 
 def channels_last():
-    torch.manual_seed(1)
-    use(torch.nn.Unflatten(1, (2, 1, 3)), torch.nn.Conv2d(2, 2, (1, 3)), torch.nn.Flatten())
     global optimizer
-    optimizer = torch.optim.AdamW(model.to(memory_format=torch.channels_last).parameters(), 0.01, fused=True)
+    torch.manual_seed(1)
+    convolution = torch.nn.Conv2d(2, 2, (1, 3)).to(memory_format=torch.channels_last)
+    use(torch.nn.Unflatten(1, (2, 1, 3)), convolution, torch.nn.Flatten())
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, fused=True)
     train(loader)
 
 
