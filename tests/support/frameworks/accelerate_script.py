@@ -198,9 +198,54 @@ def refused_gather():
     model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
     for batch in loader:
         predictions = model(batch["image"])
-        accelerator.gather(predictions)
         accelerator.backward(torch.nn.functional.cross_entropy(predictions, batch["label"]))
+        accelerator.gather(predictions)
         optimizer.step()
+
+
+def gathered_before_backward(then=lambda accelerator, model, tests: None):
+    """As in the examples of diffusers."""
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    set_seed(5)
+    model, loaders = network(), [DataLoader(Pictures(96, seed), batch_size=4) for seed in (1, 2)]
+    model, optimizer, loader, tests = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), *loaders)
+    shown = []
+    for _ in range(epochs):
+        train_loss = 0.0
+        for batch in loader:
+            with accelerator.accumulate(model):
+                loss = torch.nn.functional.cross_entropy(model(batch["image"]), batch["label"])
+                train_loss += accelerator.gather(loss.repeat(4)).mean().item() / 2
+                accelerator.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                shown.append(train_loss)
+                train_loss = 0.0
+    with torch.no_grad():
+        then(accelerator, model, tests)
+    save(accelerator, model, shown=torch.tensor(shown))
+
+
+def refused_divided():
+    def measure(accelerator, model, tests):
+        for batch in tests:
+            print(accelerator.gather(model(batch["image"]).mean()).sum() / accelerator.num_processes)
+
+    gathered_before_backward(measure)
+
+
+def refused_behind_the_loop():
+    gathered_before_backward(lambda accelerator, _, tests: accelerator.gather(sum(b["label"].sum() for b in tests)))
+
+
+def cut_short():
+    def measure(accelerator, model, tests):
+        for batch in tests:
+            accelerator.gather(model(batch["image"]))
+            break
+
+    gathered_before_backward(measure)
 
 
 def leftover():

@@ -89,7 +89,7 @@ def _calm_and_killed(place: Place, kind: str, *, epochs: int, workers: int, kill
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["cv", "accumulate", "leftover"])
+@pytest.mark.parametrize("kind", ["cv", "accumulate", "leftover", "gathered_before_backward"])
 def test_the_weights_are_those_of_accelerates_own_processes(place: Place, kind: str) -> None:
     run = steered_jobs.start(place, kind, epochs=3, workers=1, script=SCRIPT)
     assert run.wait() == 0, run.shown
@@ -111,6 +111,8 @@ def test_without_a_seed_all_workers_have_one_order(place: Place) -> None:
         ("refused_split", "split_batches=True can't be served"),
         ("refused_plugin", "FSDP can't be served"),
         ("refused_gather", "accelerator.gather or reduce in a training step"),
+        ("refused_divided", "accelerator.num_processes after accelerator.gather of a single number"),
+        ("refused_behind_the_loop", "call accelerator.gather_for_metrics inside the loop"),
     ],
 )
 def test_what_cannot_be_served_is_refused_by_name(place: Place, kind: str, said: str) -> None:
@@ -118,3 +120,10 @@ def test_what_cannot_be_served_is_refused_by_name(place: Place, kind: str, said:
     assert run.wait() != 0
     assert said in run.shown
     assert "hint: " in run.shown
+
+
+@pytest.mark.slow
+def test_an_evaluation_that_is_cut_short_is_said_to_see_fewer_samples(place: Place) -> None:
+    run = steered_jobs.start(place, "cut_short", epochs=1, workers=1, script=SCRIPT)
+    assert run.wait() == 0, run.shown
+    assert "an evaluation was left before its loader's end" in run.shown

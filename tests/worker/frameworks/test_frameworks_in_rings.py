@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import random
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -37,9 +38,9 @@ def test_a_trainer_is_served_or_refused_however_it_was_come_by(tmp_path: Path) -
 def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
     script, ends = SCRIPTS / f"{kind}_script.py", []
     # under `reknit run` not even this line need be changed
-    unchanged = place.script(
-        "train.py", script.read_text().replace(f"from reknit.{kind} import", f"from {kind} import")
-    )
+    text = script.read_text().replace(f"from reknit.{kind} import", f"from {kind} import")
+    # two processes with two batches each are one with four
+    unchanged = place.script("train.py", re.sub(r"(accumulation_steps|grad_batches)=4", r"\1=2", text))
     env = place.env | {"OMP_NUM_THREADS": "1"}
     for workers in (0, 3):
         folder = place.folder / str(workers)
@@ -47,11 +48,12 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
         if not workers:
             subprocess.run([sys.executable, str(script), str(folder), "20", "0"], env=env, check=True, timeout=100)
         else:
-            flags = ("--job", kind, "--node", "n", "--nproc-per-node", "3", "--slots", "1")
+            flags = ("--job", kind, "--node", "n", "--nproc-per-node", "3", "--slots", "2")
             run = place.start("run", *flags, str(unchanged), str(folder), "20", "0.5", env=env)
             steered_jobs.kill_some(place, kind, run, kills=3, workers=3, chance=random.Random(kind))
             assert run.wait(120) == 0, run.shown
             assert "outside of the ring" not in run.shown
+            assert "2 processes, as under torchrun, whoever is alive; a step: 4 batches of the loader" in run.shown
             assert place.json("ledger", "verify", "--job", kind)["ok"]
         ends.append(torch.load(folder / "end"))
     steered_jobs.assert_same(*ends)
