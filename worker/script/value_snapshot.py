@@ -74,6 +74,14 @@ def is_like(value: Any, tracked: Tracked) -> bool:
     return False
 
 
+def has_parameters(value: Any, depth: int = 4) -> bool:
+    """True for an optimizer's groups and state, or a list for clipping: copies in their place would not be trained."""
+    if not isinstance(value, list | tuple | dict | set | collections.deque) or not depth:
+        return isinstance(value, torch.nn.Parameter)
+    parts = itertools.chain.from_iterable(value.items()) if isinstance(value, dict) else value
+    return any(has_parameters(one, depth - 1) for one in itertools.islice(parts, _FEW) if not isinstance(one, SCALARS))
+
+
 class State(dict[str, torch.Tensor]):
     """What a network holds that is not tracked."""
 

@@ -30,10 +30,11 @@ from .batches.recreate_batch_sources import Sources
 from .collectives.functions_run_per_process import CollectiveScope
 from .collectives.process_group import Given
 from .distributed_model import SteeredModel
-from .learning import USE_THE_RING, Learning
+from .learning import Learning
 from .loops.loop_steering import Around, Loop, Loops
 from .ranks import Ranks
 from .refusals import check_optimizer
+from .refusals.loop_errors import USE_THE_RING
 from .ring_interface import Run
 from .script_made_batches import Draw, DrawPlace, Round
 from .script_state.rank_zero_objects import RankZeroObject

@@ -28,13 +28,13 @@ from .collectives.process_group import Given
 from .distributed_model import SteeredModel
 from .loops.loop_steering import Around, Loops
 from .refusals import check_buffers
+from .refusals.loop_errors import USE_THE_RING
 from .script_made_batches import DrawPlace
 from .script_state import iterator_state, script_variables
 from .script_state.carried_slice import Source, source_of
 
 _Key = tuple[str, int]
 _Buffer = tuple[torch.nn.Module, str, torch.Tensor, torch.Tensor]
-USE_THE_RING = "write the loop with the ring's steps (docs/script.md), or start the script with `reknit run --restart`"
 
 
 _MOST = 512

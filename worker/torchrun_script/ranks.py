@@ -66,7 +66,7 @@ class Ranks:
         acts = self.was_zero if self._held else self._acts()
         begins, self._acted_last = acts and not self._acted_last, acts
         self.acted = self.acted or acts
-        self.left_to = "" if acts else self.left_to or self.who()
+        self.left_to = self.left_to or ("" if acts else self.who())
         if begins and not self.first:
             self.stood_in = True
         if acts and not self.was_zero and threading.get_ident() == self._thread and self.between_steps():

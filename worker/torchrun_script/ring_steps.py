@@ -23,8 +23,9 @@ from reknit.worker.training_loop.step_api import Step
 
 from .batches.iterations_per_step import Rounds
 from .collectives.process_group import Given
-from .learning import USE_THE_RING, are_the_loss
+from .learning import are_the_loss
 from .refusals.check_accumulation import AccumulationCheck
+from .refusals.loop_errors import USE_THE_RING
 from .replay_for_collectives import RoundAgain
 from .ring_interface import Run
 from .side_effects_only_round import without_trace

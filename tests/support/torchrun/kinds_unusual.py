@@ -125,6 +125,32 @@ def plain_tensor():
     train(loader)
 
 
+class Counted(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.1})
+        self.count = 0
+
+    @torch.no_grad()
+    def step(self):
+        self.count += 1
+        for group in self.param_groups:
+            for one in group["params"]:
+                mean = self.state[one].setdefault("mean", torch.zeros_like(one))
+                one.sub_(mean.lerp_(one.grad, 0.5), alpha=group["lr"] / self.count**0.5)
+
+
+def own_optimizer():
+    clipped = list(model.parameters())
+    own = Counted([{"params": clipped[:2]}, {"params": clipped[2:], "lr": 0.2}])
+    for _ in range(epochs):
+        for x, y in loader:
+            own.zero_grad()
+            F.cross_entropy(model(x), y).backward()
+            torch.nn.utils.clip_grad_norm_(clipped, 0.1)
+            own.step()
+        own.param_groups[0]["lr"] *= 0.9
+
+
 def sparse_adam():
     table = DDP(torch.nn.Embedding(2, 2, sparse=True))
     sparse = torch.optim.SparseAdam(table.parameters())

@@ -78,6 +78,7 @@ SAID |= {
     "sampler_grows": "the sampler gives 24 batches in this epoch, and gave 16 in the first",
     "metric_of_training": "all_gather: of training a worker has some of the micro-batches only",
 }
+GOES_ALONG += ["own_optimizer"]
 MORE_EPOCHS = ["padded_batches", "data_changed", "never_zeroed", "zeroed_in_place", "tensors_changed", "loss_settings"]
 MORE_EPOCHS += ["configuration", "flag_of_a_library"]
 QUICK = {

@@ -54,7 +54,6 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
                 f"{found[0]} can't be served: each worker of the ring holds the whole model", hint=_RESTART
             )
         self._reading = Reading()
-        self._summed = ""
         super().__init__(*args, **options)
         for state in (self.state, accelerate.PartialState()):  # who is 0 may be another one after a death
             state.local_process_index = state.process_index
@@ -153,10 +152,10 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
         Raises:
             UsageError: a sum over them was computed of what one worker has seen all of.
         """
-        if self._reading.alone and self._summed:
+        if self._reading.alone and self._reading.summed:
             raise UsageError(
-                f"accelerator.num_processes after accelerator.{self._summed} in an evaluation: each worker has gone "
-                "through the whole set there, and there is nothing to divide by",
+                f"accelerator.num_processes after accelerator.{self._reading.summed} in an evaluation: each worker "
+                "has gone through the whole set there, and there is nothing to divide by",
                 hint='take the mean of what is gathered, or accelerator.reduce(…, "mean")',
             )
         return int(self.state.num_processes)
@@ -174,7 +173,8 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
         """
         if self._reading.alone:
             self._reading.gathers += 1
-            self._summed = "gather of a single number" if getattr(tensor, "ndim", None) == 0 else self._summed
+            if getattr(tensor, "ndim", None) == 0:
+                self._reading.summed = "gather of a single number"
             return recursively_apply(lambda one: one.contiguous().clone().reshape(one.shape or (1,)), tensor)
         if self.driver.behind_gradient():
             return recursively_apply(functools.partial(self._of_step, repeat=int(self.state.num_processes)), tensor)
@@ -193,7 +193,7 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """As `gather`."""
         if self._reading.alone:
-            self._summed = "reduce" if reduction == "sum" else self._summed
+            self._reading.summed = "reduce" if reduction == "sum" else self._reading.summed
             return recursively_apply(lambda one: one.clone(), tensor)
         if self.driver.behind_gradient():
             times = int(self.state.num_processes) if reduction == "sum" else 1

@@ -37,6 +37,7 @@ class Reading:
     alone: bool = False  # a batch of a loader that each worker reads by itself: it has seen, or will see, all of them
     loaders: int = 0  # that it has prepared
     gathers: int = 0  # so far, of such batches
+    summed: str = ""  # the call by which a value of each process was asked for there
 
 
 class _Batches:
@@ -170,6 +171,7 @@ class SharedLoader(DataLoader[Any]):
     def steps_of(self, rounds: int) -> StepsLoader:
         """See `loader_of_steps.HasSteps`: this is the one to train with."""
         self._trains = True
+        self._reading.alone, self._reading.gathers, self._reading.summed = False, 0, ""  # that was no evaluation
         options = dict(self._options)
         if rounds > 1:
             if self._size is None:

@@ -51,7 +51,8 @@ def _prepare(processes: Processes) -> None:
     ours.driver = processes.driver
     processes.function = lambda function: function  # an evaluation has all batches: nobody is to be run for it
     processes.scope.how_to_evaluate = (
-        "call accelerator.gather_for_metrics inside the loop over the batches, and nothing that gathers behind it"
+        "call accelerator.gather_for_metrics inside the loop over the batches, and nothing that gathers behind it "
+        "(torchmetrics: sync_on_compute=False)"
     )
     shared = importlib.import_module("reknit.worker.frameworks.accelerate.shared_evaluation")
     processes.shares = functools.partial(shared.SharedEvaluation, processes.driver, processes.others)

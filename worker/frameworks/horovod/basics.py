@@ -57,7 +57,7 @@ def shutdown() -> None:
 
 def run(func: Callable[..., Any], args: Any = (), kwargs: Any = None, np: int | None = None, **more: Any) -> list[Any]:
     """`horovod.run`: this worker is one of the processes. Raises UsageError: the run has another number of them."""
-    dist.init_process_group(world_size=np or more.get("num_proc"))
+    dist.init_process_group(world_size=np or more.get("num_proc") or -1)
     return [func(*args, **kwargs or {})] * size()
 
 

@@ -34,6 +34,7 @@ def until_done(
 
     What it has changed there comes with its word that it is done: it may die before its next gradient.
     """
+    left_to = ranks.left_to
     while True:
         ranks.settle()
         with ranks.held():
@@ -42,6 +43,7 @@ def until_done(
             data = bytearray(variables.export_ahead(frame, MOST_BYTES))
             others.give(0, 0, Given("barrier", (torch.frombuffer(data, dtype=torch.uint8),), place))
             others.done()
+            ranks.left_to = left_to  # only this was done again
             return
         while 0 not in others.known(0) and not ranks.zero:
             others.wait()

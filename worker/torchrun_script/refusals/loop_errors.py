@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from reknit.core.errors import UsageError
-from reknit.worker.torchrun_script.learning import USE_THE_RING
+
+USE_THE_RING = "write the loop with the ring's steps (docs/script.md), or start the script with `reknit run --restart`"
 
 
 def skipped_batches(loop: str, count: int) -> UsageError:

@@ -202,7 +202,8 @@ def variables(frame: FrameType | None) -> Iterator[Variable]:
     """Those that can go along: plain values and containers of them."""
     for one in every(frame):
         value = one.get()
-        if _is_small(value) if isinstance(value, torch.Tensor) else _is_plain(value) or isinstance(value, _Container):
+        plain = not value_snapshot.has_parameters(value) if isinstance(value, _Container) else _is_plain(value)
+        if _is_small(value) if isinstance(value, torch.Tensor) else plain:
             yield one
 
 
