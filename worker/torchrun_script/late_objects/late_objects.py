@@ -93,7 +93,10 @@ class LateObjects:
         changes["models"] = self._models.export()
         if not (found or any(changes.values())):
             return {}
-        graph = ObjectGraph(self._shared(), self._classes, [])
+        # a loss whose settings have changed is not the one that every worker has
+        changed = {id(one.get()) for one, _ in found if self._there.get(one.path) is one.get()} - self._parts
+        shared = {name: one for name, one in self._shared().items() if id(one) not in changed}
+        graph = ObjectGraph(shared, self._classes, [])
         variables = {
             one.path: [graph.describe(one.get()), need, self._ids.get(one.path) == id(one.get())] for one, need in found
         }
