@@ -8,13 +8,13 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Sequence
 
-from reknit.core.events import WorkerLeaving, WorldChanged
+from reknit.core.events import Range, WorkerLeaving, WorldChanged
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.ring import recovery_decision
 from reknit.worker.ring.all_gather import circulate
-from reknit.worker.ring.step_agreement import Settled
+from reknit.worker.ring.step_agreement import Settled, relieved
 from reknit.worker.thread_exchange.thread_exchange import Exchange
 
 from .ledger_queue import Pending
@@ -42,15 +42,16 @@ class Parting:
         """True if these members of the ring are too few to go on."""
         return len({self._nodes[worker] for worker in staying}) < self._shared.context.min_nodes
 
-    def committed(self, settled: Settled) -> None:
-        """A step is committed: who wants to leave, and is in nobody's way any more, says so."""
+    def committed(self, settled: Settled, owners: Sequence[Range]) -> None:
+        """A step of these `owners` is committed: who wants to leave, and is in nobody's way any more, says so."""
         self.leavers |= settled.leaving  # one without slots has no voice any more: the others remember its wish
         if settled.stop or self.stopping:
             return  # all go together
         # who reduces nothing (a spare, a learner) has no say in the control piece; it sees that it has no slots
         shared, me = self._shared, self._shared.worker
         idle = all(r.worker != me for r in settled.owners)
-        if shared.leaving and (me in settled.leaving or (idle and not self._stays(me))):
+        goes = relieved(me, settled, owners) if me in self.leavers else idle and not self._stays(me)
+        if shared.leaving and goes:
             self._say_idle()
         elif shared.away and idle:
             self.left_alone()

@@ -332,7 +332,7 @@ class Engine:
         self.ledger.add(record, publish=publish)
         if publish and settled.checkpoint:
             self.ledger.flush()  # a checkpoint counts only once the ledger reaches its step
-        self.parting.committed(settled)
+        self.parting.committed(settled, result.of.owners)
 
     # ------------------------------------------------------------------------------------- when it breaks
 

@@ -229,3 +229,11 @@ def decode(data: bytes) -> Wishes | Settled:
         if data.startswith(head):
             return msgpack_codec.decode(data[len(head) :], kind)
     raise WireError("not a control piece")
+
+
+def relieved(worker: str, settled: Settled, owners: Sequence[Range]) -> bool:
+    """True if a worker may go: its wish is granted, and one who stays has computed the step of these `owners`.
+
+    That it has been given slots is not enough. Without slots it had no voice, and may be on its way out itself.
+    """
+    return worker in settled.leaving and any(one.worker not in settled.leaving for one in owners)

@@ -31,7 +31,7 @@ from reknit.core.samples.micro_batch_assignment import split
 from reknit.worker.checkpoint.main_thread_copies import HEIRS
 from reknit.worker.coordination.agreement_input import LAST_CHECKPOINT
 from reknit.worker.ring import early_stop, recovery_decision
-from reknit.worker.ring.step_agreement import Plan, Settled, Wishes, merge
+from reknit.worker.ring.step_agreement import Plan, Settled, Wishes, merge, relieved
 from support.membership.process_model import Copy, Process
 from support.membership.town import Town
 
@@ -344,7 +344,7 @@ class Workers(Town):
                 self._is_settled(process, settled.checkpoint)
             if process.whole:
                 self._commit(process, settled, Copy(settled.checkpoint, step + 1, writers, world.generation))
-            self._lets_go(process, settled, short)
+            self._lets_go(process, settled, owners, short)
 
     def _wishes(self, process: Process, *, fed: bool) -> Wishes:
         """`Voice.wishes`."""
@@ -367,14 +367,14 @@ class Workers(Town):
         if settled.checkpoint not in ("", process.taken):
             process.taken, process.taken_at, process.copied = settled.checkpoint, copy.step, copy
 
-    def _lets_go(self, process: Process, settled: Settled, short: Callable[[Any], bool]) -> None:
+    def _lets_go(self, process: Process, settled: Settled, owners: Any, short: Callable[[Any], bool]) -> None:
         """The end of `Engine._commit`: who has no slots any more, and was asked to leave, says that it is idle."""
         me, busy = process.name, {r.worker for r in settled.owners}
         if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:
             return
         stay = [m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers]
         stays = short(stay) and process.last_save.unwritten(self.now)
-        if me in settled.leaving or (me not in busy and not stays):
+        if relieved(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
             self._says(process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True))
 

@@ -6,6 +6,8 @@ import threading
 
 import pytest
 
+from reknit.core.events import Range
+from reknit.worker.ring.step_agreement import Plan
 from reknit.worker.thread_exchange.copy_requests import StateCopy
 from support.ring.rings import PretendWorker, Rings, wait_until
 
@@ -90,6 +92,23 @@ def test_the_last_one_with_the_state_stays_until_whoever_learns_has_it(rings, in
     wait_until(lambda: a.outcome.startswith("left"), what="a has left")
     then = b.shared.step
     wait_until(lambda: b.shared.step > then + 20 or b.outcome == "done", what="b goes on")
+
+
+def test_the_last_one_does_not_leave_its_slots_to_one_that_has_gone(rings):
+    """The plan takes b's slots before b could tell the ring why; membership is slow to take it out."""
+    a, b = (rings.add(PretendWorker(n, slots=4, total=100_000)) for n in "ab")
+    rings.world(["a", "b"])
+    wait_until(lambda: a.shared.step > 2)
+    for worker in (a, b):
+        worker.engine.on_plan(Plan(1, 9, (Range(worker="a", first=0, end=4),)))
+    wait_until(lambda: not b.shared.own_slots(), what="b has no slots")
+    with b.shared.cv:
+        b.shared.leaving = "asked"
+    wait_until(lambda: b.shared.leaving == "idle", what="b is idle")
+    with a.shared.cv:
+        a.shared.leaving = "asked"
+    wait_until(lambda: a.outcome or a.shared.leaving == "idle", what="a has stopped the run, or given it away")
+    assert (a.shared.leaving, a.outcome) == ("asked", "done")
 
 
 def test_out_of_a_paused_world_that_it_knows_already(rings):
