@@ -85,13 +85,13 @@ def test_what_was_made_without_autograd_is_taken_over() -> None:
 
 @pytest.fixture
 def hashed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    sizes, digest = list[int](), array_changes._digest
+    sizes, digest = list[int](), array_changes.digest
 
     def counted(array: Any) -> int:
         sizes.append(array.nbytes)
         return digest(array)
 
-    monkeypatch.setattr(array_changes, "_digest", counted)
+    monkeypatch.setattr(array_changes, "digest", counted)
     return sizes
 
 
