@@ -34,7 +34,7 @@ _REFUSED = (
     ("pytorch_lightning", "Trainer.fit", "import lightning.pytorch as pl: the same under its newer name"),
     ("lightning.fabric", "Fabric.backward", _OWN_LOOP),
     ("lightning_fabric", "Fabric.backward", _OWN_LOOP),
-    ("keras", "Model.fit", f"on torch a Keras model is a torch module: {_OWN_LOOP}"),
+    ("keras", "Model.train_on_batch", f"call model.fit; or, as a Keras model is a torch module, {_OWN_LOOP}"),
 )
 """Module, method that would train without the ring, and what to do instead."""
 
@@ -49,10 +49,12 @@ def serve(script: str, module: bool = False) -> None:
     read = list(sources(script, module))
     packages = {name.partition(".")[0] for _, names in read for name in names}
     texts = b"".join(text for text, _ in read)
-    if packages & {"transformers", "trl", "lightning"} and _MAKES_TRAINER.search(texts) and b"cuda:" not in texts:
+    trainer = packages & {"transformers", "trl", "lightning"} and _MAKES_TRAINER.search(texts)
+    if (trainer or "keras" in packages) and b"cuda:" not in texts:
         _take_one_gpu()
     for theirs, method, home, name in _SERVED:
         wrapt.register_post_import_hook(functools.partial(_take_over, method, home, name), theirs)
+    wrapt.register_post_import_hook(_take_over_fit, "keras")
     for theirs, path, hint in _REFUSED:
         wrapt.register_post_import_hook(functools.partial(_refuse, path, hint), theirs)
     if "reknit" not in packages:
@@ -100,6 +102,20 @@ def _take_over(method: str, home: str, name: str, module: ModuleType) -> None:
         return getattr(ours, method)(trainer, *args, **options)
 
     setattr(module.Trainer, method, in_ring)
+
+
+def _take_over_fit(keras: ModuleType) -> None:
+    def in_ring(plain: Any, model: Any, args: Any, options: Any) -> Any:
+        if _in_session():
+            return plain(*args, **options)
+        if keras.backend.backend() != "torch":
+            raise UsageError(
+                f"Keras runs on {keras.backend.backend()}: each worker would train a model of its own",
+                hint="the ring trains on torch: KERAS_BACKEND=torch reknit run …, and leave out what sets another one",
+            )
+        return importlib.import_module("reknit.keras").fit(model, *args, **options)
+
+    wrapt.wrap_function_wrapper(keras, "Model.fit", in_ring)
 
 
 def _refuse(path: str, hint: str, module: ModuleType) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import random
 import subprocess
 import sys
@@ -57,13 +56,15 @@ def test_kills_at_drawn_moments(place: Place, kind: str) -> None:
     steered_jobs.assert_same(*ends)
 
 
-@pytest.mark.parametrize("real", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_keras_script_is_refused_with_what_to_do_instead(place: Place, real: bool) -> None:
-    if not real:  # it is not among what the tests install
-        place.script("keras.py", "class Model:\n    def fit(self): pass\nclass Sequential(Model): pass")
-    elif importlib.util.find_spec("keras") is None:
-        pytest.skip("needs `pip install keras`")
-    place.env |= WITHOUT_TORCH | {"KERAS_BACKEND": "torch"}
-    run = place.call("run", str(place.script("s.py", "import keras\nkeras.Sequential().fit()")), code=1)
-    assert "with keras.Model.fit each worker would train a model of its own" in run.shown
-    assert "on torch a Keras model is a torch module" in run.shown
+@pytest.mark.parametrize(
+    ("call", "said"),
+    [("fit", "Keras runs on jax"), ("train_on_batch", "with keras.Model.train_on_batch each worker would train")],
+)
+def test_keras_without_the_ring_is_refused_with_what_to_do_instead(place: Place, call: str, said: str) -> None:
+    # no other backend is among what the tests install
+    methods = "def fit(self): pass\n    def train_on_batch(self): pass"
+    place.script("keras.py", f"class Model:\n    {methods}\nclass backend:\n    def backend(): return 'jax'")
+    place.env |= WITHOUT_TORCH
+    run = place.call("run", str(place.script("s.py", f"import keras\nkeras.Model().{call}()")), code=1)
+    assert said in run.shown
+    assert ("KERAS_BACKEND=torch" if call == "fit" else "call model.fit") in run.shown
