@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from pathlib import Path
@@ -15,7 +16,7 @@ from support.launchers import Command, Place
 from support.steered_jobs import PATIENCE, committed
 
 SCRIPT = Path(steered_jobs.__file__).parent / "frameworks" / "keras_script.py"
-EPOCHS, STEPS = 30, 5
+EPOCHS = 60
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -53,7 +54,8 @@ def kill(place: Place, job: str, worker: str) -> None:
 
 
 def _has_computed(place: Place, job: str, worker: str, since: int) -> bool:
-    return worker in place.call("ledger", "show", "--job", job, "--json", "--steps", f"{since}:").shown
+    stretches = map(json.loads, place.call("ledger", "show", "--job", job, "--jsonl").out)
+    return any(one["last"] >= since and worker in {own["worker"] for own in one["ranges"]} for one in stretches)
 
 
 @pytest.mark.parametrize("kind", ["arrays", "loader", "dataset"])

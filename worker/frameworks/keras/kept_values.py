@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import io
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from types import FunctionType
 from typing import Any
@@ -19,7 +21,7 @@ from typing import Any
 import keras
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
 from reknit.core.errors import StateError, UsageError
 from reknit.worker.data import content_digest
@@ -46,7 +48,9 @@ class KeptValues:
         self._settings = _numbered([*model._flatten_layers(), *filter(None, optimizers), *losses])
         self._callbacks = _numbered(one for one in callbacks if not isinstance(one, keras.callbacks.ProgbarLogger))
         datasets = {name: one.dataset if isinstance(one, DataLoader) else one for name, one in data.items()}
-        self._datasets = {name: one for name, one in datasets.items() if not is_a_librarys(type(one))}
+        while subsets := {name: one.dataset for name, one in datasets.items() if isinstance(one, Subset)}:
+            datasets |= subsets
+        self._datasets = {name: one for name, one in datasets.items() if _is_own(type(one))}
         self._first = {path: _look(one) for path, one in self._places().items()}
         self._objects = {one.path: one.get() for one in self._of_datasets()}
         for path, one in self._places().items():
@@ -78,7 +82,7 @@ class KeptValues:
         """An epoch has begun. Raises UsageError: a dataset has made something anew that cannot travel."""
         for one in self._of_datasets():
             value = one.get()
-            foreign = is_a_librarys(type(value)) and not isinstance(value, _PLAIN)
+            foreign = not _is_own(type(value)) and not isinstance(value, _PLAIN)
             if foreign and hasattr(value, "__len__") and self._objects.get(one.path) is not value:
                 raise UsageError(
                     f"the dataset makes {one.path} anew for an epoch, a {type(value).__name__}, which a worker that "
@@ -116,7 +120,7 @@ class Counters:
     """Finds numbers that layers of the script's count on in each forward pass: a worker has passes of its own."""
 
     def __init__(self, model: Any) -> None:
-        self._layers = [layer for layer in model._flatten_layers() if not is_a_librarys(type(layer))]
+        self._layers = [layer for layer in model._flatten_layers() if _is_own(type(layer))]
         self._changes: collections.Counter[str] = collections.Counter()
 
     def _numbers(self) -> dict[str, float]:
@@ -156,8 +160,14 @@ def _attributes(path: str, holder: Any, deeper: int) -> Iterator[Variable]:
             yield from _attributes(f"{path}.{name}", value, deeper - 1)
 
 
+@functools.cache
+def _is_own(kind: type) -> bool:
+    """True for a class of the script's; Python's own have no file that would tell."""
+    return kind.__module__ not in sys.builtin_module_names and not is_a_librarys(kind)
+
+
 def _is_own_object(value: Any) -> bool:
-    return not is_a_librarys(type(value)) and not isinstance(value, torch.nn.Module)
+    return _is_own(type(value)) and not isinstance(value, torch.nn.Module)
 
 
 def _named_by(function: Any, seen: set[Any]) -> Iterator[Variable]:
@@ -197,7 +207,7 @@ def _holds_plain(value: Any) -> bool:
 
 
 def _put(one: Variable, value: Any) -> None:
-    if type(one.get()) is type(value) or isinstance(one.get(), list | dict) and isinstance(value, list | dict):
+    if type(one.get()) is type(value) or (isinstance(one.get(), list | dict) and isinstance(value, list | dict)):
         value_snapshot.put(one, value)
     else:
         one.set(value)

@@ -44,7 +44,7 @@ def check(model: Any, said: Mapping[str, Any]) -> None:
     step = getattr(model.train_step, "__func__", None)
     validation = said["validation_data"]
     _refuse([
-        (not known, f"keras {keras.__version__}, whose fit is not the one that reknit knows", "pip install keras==3.16.0"),
+        (not known, f"keras {keras.__version__}, whose fit reknit does not know", "pip install keras==3.16.0"),
         (
             step is not Trainer.train_step or type(model).make_train_function is not Trainer.make_train_function,
             f"a train_step of {type(model).__name__}'s own: it steps the optimizer, and a worker has a part of a batch",

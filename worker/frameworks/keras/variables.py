@@ -63,7 +63,7 @@ class Optimizer(torch.optim.Optimizer):
 class Variables:
     """All of them, when model, optimizer and metrics are built.
 
-    Tracked itself for what is frozen, and for variables outside of the model: the weight of a loss that a callback sets.
+    Tracked itself for what is frozen, and for variables outside of the model: a loss's weight that a callback sets.
     """
 
     def __init__(self, model: Any) -> None:
@@ -127,8 +127,8 @@ class Variables:
         for one, version in self._fixed:
             if one.value._version != version:
                 raise UsageError(
-                    f"{one.path} is changed during fit and is no weight of the model: who comes later would not have it",
-                    hint="make it a weight of the model; for an average of the weights say use_ema=True to the optimizer",
+                    f"{one.path} changes during fit and is no weight of the model: who comes later would lack it",
+                    hint="make it a weight of the model; for an average of the weights the optimizer has use_ema",
                 )
 
     def _identity(self) -> list[int]:
