@@ -60,7 +60,7 @@ class OwnAttributes:
         for name, holder in self._objects().items():
             if is_a_librarys(type(holder)):
                 continue
-            librarys = _set_by_library(holder.__class__)
+            librarys = set_by_library(holder.__class__)
             for attribute, value in list(vars(holder).items()):
                 if attribute not in librarys and not self._travels(value):
                     yield Variable(f"{name}.{attribute}", holder, attribute)
@@ -72,7 +72,7 @@ class OwnAttributes:
 
 
 @functools.cache
-def _set_by_library(kind: type) -> frozenset[str]:
+def set_by_library(kind: type) -> frozenset[str]:
     """Names of the attributes that the classes above the user's own give their objects."""
     methods = [
         method

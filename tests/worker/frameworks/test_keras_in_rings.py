@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -46,7 +48,7 @@ def kill(place: Place, job: str, worker: str) -> None:
         return place.call("events", "--job", job, "--json").shown.count("worker.caught_up")
 
     before = caught_up()
-    (pid,) = place.pids(f"reknit worker {job}/{worker}")
+    pid = min(place.pids(f"reknit worker {job}/{worker}"))  # its loader's process has the same name
     os.kill(pid, signal.SIGKILL)
     until(lambda: caught_up() > before, "a replacement", PATIENCE)
     since = committed(place, job)
@@ -79,3 +81,18 @@ def test_kills_and_a_resume_change_no_bit(place: Place, kind: str) -> None:
     run = start(place, "resumed", kind, 1)
     assert_ends_as(place, "resumed", run, "calm")
     assert "Epoch 1/" not in run.shown
+
+
+def test_a_lead_that_dies_before_it_saves_loses_no_file_and_alone_it_is_the_same(place: Place) -> None:
+    script = SCRIPT.with_name("keras_odd_script.py")
+    for name in ("alone", "dies"):
+        (place.folder / name).mkdir()
+    command = [sys.executable, str(script), str(place.folder / "alone"), "4"]
+    subprocess.run(command, env=place.env | {"OMP_NUM_THREADS": "1"}, check=True, timeout=PATIENCE)
+    (place.folder / "dies" / "die").touch()
+    flags = ("--job", "dies", "--nproc-per-node", "2", str(script), str(place.folder / "dies"))
+    run = place.call("run", *flags, "2", within=PATIENCE)
+    assert not (place.folder / "dies" / "die").exists()
+    # a run that is complete goes on with more epochs
+    assert_ends_as(place, "dies", place.start("run", "--resume", *flags, "4"), "alone")
+    assert "Traceback" not in run.shown

@@ -7,12 +7,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
 from keras.src.trainers.data_adapters import ArrayDataAdapter, PyDatasetAdapter
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from reknit.core.errors import UsageError
 from reknit.core.samples.sample_order import slot_seed
@@ -75,7 +75,8 @@ class _Parts:
     """A batch sampler that gives the parts of another one's batches."""
 
     def __init__(self, data: Data, batches: Any) -> None:
-        self._data, self.sampler = lambda: data, batches  # the ring copies what a sampler holds, but no function
+        self._data: Callable[[], Data] = lambda: data  # the ring copies what a sampler holds, but no function
+        self.sampler = batches
         self._epoch = 0
 
     def set_epoch(self, epoch: int) -> None:
@@ -86,14 +87,14 @@ class _Parts:
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
-    def __iter__(self) -> Iterator[Sequence[Any]]:
+    def __iter__(self) -> Iterator[list[Any]]:
         data = self._data()
         data.adapter._epoch = self._epoch + 1  # Keras's seed of the order; it has ended an epoch before the first
         for batch in self.sampler:
             yield from (batch[part] for part in batch_parts.cut(len(batch), data.parts(len(batch))))
 
 
-class _Samples:
+class _Samples(Dataset[Any]):
     """The dataset of a loader, in which Keras's layers may augment."""
 
     def __init__(self, dataset: Any) -> None:
@@ -164,7 +165,9 @@ class _Whole(Data):
         return keras.tree.map_structure(keras.ops.convert_to_tensor, batch, none_is_leaf=False)
 
 
-class _PartsOfWhole:
+class _PartsOfWhole(Dataset[Any]):
+    """A `PyDataset` by the numbers of its parts."""
+
     def __init__(self, data: _Whole) -> None:
         self._part, self._count = data.part, data.steps * data.slots
 

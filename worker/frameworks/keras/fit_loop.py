@@ -8,6 +8,7 @@ So it is in every state that is handed on or saved, and nobody does it twice: a 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -44,6 +45,7 @@ class FitLoop:
         self._generators = script_random_generators.Own(
             callbacks=callbacks.callbacks, data=said["x"], validation=said["validation_data"]
         )
+        self._scripts = script_random_generators.kept_by_script(sys._getframe(), {})
         self._seed_for(-1)
         batch_parts.check(model, data.first_batch(), data.slots)
         self._variables = Variables(model)
@@ -57,6 +59,7 @@ class FitLoop:
         self._model.stop_training = False
         self._callbacks.on_train_begin()
         self._begin(0)
+        self._generators.look_again()
         self._variables.track(ring)
         ring.track(loop=self, kept=self._kept, files=self._files)
         script_misuse.spare("unread")  # the loop is not the script's; `kept` has what its callbacks keep
@@ -64,13 +67,12 @@ class FitLoop:
         for step in ring.steps(data.loader, slots=data.slots, epochs=self._epochs, seed=self._seed):
             if self._stopped:  # so says the state that this worker was given
                 break
-            self._follow(ring, step)
             if self._begun != step.index:  # a run that was complete goes on, with more epochs
                 self._begin(step.index)
+            self._follow(ring, step)
             self._train(step)
             self._follow(ring, step)
-            self._end(step)
-            if self._stopped:
+            if self._end(step):
                 break
         self._files.end(ring)
 
@@ -90,10 +92,11 @@ class FitLoop:
             bar.on_epoch_begin(self._said["initial_epoch"] + step.epoch)
 
     def _seed_for(self, step: int, after: int = 0) -> None:
-        """For callbacks and validation; also generators of their own, which the ring does not see."""
+        """For callbacks and validation: by the step they belong to, wherever in the ring's steps they are called."""
         seed = slot_seed(self._seed, step, -2 - after)
         seed_all(seed)
         self._generators.seed(seed)
+        script_random_generators.seed_each(self._scripts, seed)
         seed_generators.begin()
 
     def _begin(self, index: int) -> None:
@@ -133,7 +136,8 @@ class FitLoop:
                 hint="a worker that is started again goes on from there",
             )
 
-    def _end(self, step: Step) -> None:
+    def _end(self, step: Step) -> bool:
+        """What Keras does behind a batch, and before the next one; True if a callback has ended the training."""
         model = self._model
         self._callbacks.on_train_batch_end(step.index % self._data.steps, model.get_metrics_result())
         if step.ends_epoch or model.stop_training:
@@ -147,6 +151,7 @@ class FitLoop:
             self._stopped = bool(model.stop_training)
         if not self._stopped and step.index + 1 < self._epochs * self._data.steps:
             self._begin(step.index + 1)
+        return self._stopped
 
     def _validate(self, epoch: int) -> dict[str, Any]:
         """Each worker goes through the whole set: all come to the same bits, and to the same decisions."""

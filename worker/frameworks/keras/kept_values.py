@@ -9,13 +9,14 @@ closures that the script's hooks name. Only what has changed travels: a resumed 
 
 from __future__ import annotations
 
+import argparse
 import collections
 import contextlib
 import functools
 import io
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from types import FunctionType
+from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any
 
 import keras
@@ -25,9 +26,11 @@ from torch.utils.data import DataLoader, Subset
 
 from reknit.core.errors import StateError, UsageError
 from reknit.worker.data import content_digest
+from reknit.worker.frameworks.user_attributes import set_by_library
 from reknit.worker.process import script_misuse
 from reknit.worker.script import value_snapshot
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable, has_source, is_a_librarys
+from reknit.worker.state.tracked import Stateful
 
 _NUMBERS = (*value_snapshot.SCALARS, np.generic)
 _PLAIN = (*_NUMBERS, list, tuple, dict, set, collections.deque, np.ndarray, torch.Tensor)
@@ -45,13 +48,18 @@ class KeptValues:
         optimizer = model.optimizer
         optimizers = [optimizer, getattr(optimizer, "inner_optimizer", None), *getattr(optimizer, "optimizers", ())]
         losses = [getattr(one.loss, "fn", one.loss) for one in getattr(model._compile_loss, "_flat_losses", None) or ()]
-        self._settings = _numbered([*model._flatten_layers(), *filter(None, optimizers), *losses])
+        steering = [getattr(one, "_learning_rate", None) for one in optimizers] + [w.regularizer for w in model.weights]
+        holders = (*model._flatten_layers(), *optimizers, *losses, *steering)
+        self._settings = _numbered(one for one in holders if one is not None and not isinstance(one, keras.Variable))
+        # a callback that holds weights of the model shall hold the live ones in every worker, not copies
+        tensors = (one.value for one in model.weights)
+        self._weights = {value_snapshot.place(one): (f"weight {number}", one) for number, one in enumerate(tensors)}
         self._callbacks = _numbered(one for one in callbacks if not isinstance(one, keras.callbacks.ProgbarLogger))
         datasets = {name: one.dataset if isinstance(one, DataLoader) else one for name, one in data.items()}
         while subsets := {name: one.dataset for name, one in datasets.items() if isinstance(one, Subset)}:
             datasets |= subsets
-        self._datasets = {name: one for name, one in datasets.items() if _is_own(type(one))}
-        self._first = {path: _look(one) for path, one in self._places().items()}
+        self._datasets = {name: one for name, one in datasets.items() if _is_own(one.__class__)}
+        self._first = {path: _look(one, self._weights) for path, one in self._places().items()}
         self._objects = {one.path: one.get() for one in self._of_datasets()}
         for path, one in self._places().items():
             if isinstance(one.get(), Iterator) and not isinstance(one.get(), io.IOBase):
@@ -69,8 +77,9 @@ class KeptValues:
         for name, callback in self._callbacks.items():
             found += _attributes(name, callback, _DEEPEST)
         for name, holder in self._settings.items():
-            public = (one for one in _attributes(name, holder, 0) if not one.name.startswith("_"))
-            found += (one for one in public if isinstance(one.get(), _NUMBERS))
+            inner = set_by_library(holder.__class__)
+            numbers = (one for one in _attributes(name, holder, 0) if isinstance(one.get(), _NUMBERS))
+            found += (one for one in numbers if not (one.name.startswith("_") and one.name in inner))
         seen: set[Any] = set()
         for holder in self._callbacks.values():
             methods = [one for kind in type(holder).__mro__ for one in vars(kind).values()]
@@ -82,7 +91,7 @@ class KeptValues:
         """An epoch has begun. Raises UsageError: a dataset has made something anew that cannot travel."""
         for one in self._of_datasets():
             value = one.get()
-            foreign = not _is_own(type(value)) and not isinstance(value, _PLAIN)
+            foreign = not _is_own(value.__class__) and not isinstance(value, _PLAIN)
             if foreign and hasattr(value, "__len__") and self._objects.get(one.path) is not value:
                 raise UsageError(
                     f"the dataset makes {one.path} anew for an epoch, a {type(value).__name__}, which a worker that "
@@ -94,25 +103,25 @@ class KeptValues:
         """Path -> value, of what has changed."""
         found: dict[str, Any] = {}
         for path, one in self._places().items():
-            mark, coded = _look(one)
+            mark, coded = _look(one, self._weights)
             if mark and mark != self._first.get(path, (0, None))[0]:
-                found[path] = {"coded": coded} if coded is not None else {"large": one.get()}
+                found[path] = {"coded": coded} if coded is not None else {"large": _value(one)}
         return found
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Put them in place, and back what has changed here only."""
         places = self._places()
         for path, (mark, coded) in self._first.items():
-            if path not in state and path in places and mark and _look(places[path])[0] not in {0, mark}:
+            if path not in state and path in places and mark and _look(places[path], self._weights)[0] not in {0, mark}:
                 if coded is None:
                     raise StateError(f"{path} has changed in this worker only, and is too large to be put back")
-                _put(places[path], value_snapshot.decoded(coded))
+                _put(places[path], value_snapshot.decoded(coded, self._weights))
         holders = self._settings | self._callbacks | self._datasets | {path: one.get() for path, one in places.items()}
         for path, said in state.items():
             holder, _, name = path.rpartition(".")
             if path not in places and not hasattr(holders.get(holder), "__dict__"):
                 raise StateError(f"there is no {holder} here, in which the run keeps {name}: make it in __init__")
-            value = said["large"] if "large" in said else value_snapshot.decoded(said["coded"])
+            value = said["large"] if "large" in said else value_snapshot.decoded(said["coded"], self._weights)
             _put(places.get(path) or Variable(path, holders[holder], name), value)
 
 
@@ -120,7 +129,7 @@ class Counters:
     """Finds numbers that layers of the script's count on in each forward pass: a worker has passes of its own."""
 
     def __init__(self, model: Any) -> None:
-        self._layers = [layer for layer in model._flatten_layers() if _is_own(type(layer))]
+        self._layers = [layer for layer in model._flatten_layers() if _is_own(layer.__class__)]
         self._changes: collections.Counter[str] = collections.Counter()
 
     def _numbers(self) -> dict[str, float]:
@@ -167,7 +176,8 @@ def _is_own(kind: type) -> bool:
 
 
 def _is_own_object(value: Any) -> bool:
-    return _is_own(type(value)) and not isinstance(value, torch.nn.Module)
+    plain = _is_own(value.__class__) or isinstance(value, SimpleNamespace | argparse.Namespace)
+    return plain and not isinstance(value, torch.nn.Module)
 
 
 def _named_by(function: Any, seen: set[Any]) -> Iterator[Variable]:
@@ -176,7 +186,7 @@ def _named_by(function: Any, seen: set[Any]) -> Iterator[Variable]:
         return
     seen.add(function)
     code, space = function.__code__, function.__globals__
-    found = [Variable(f"{space['__name__']}.{name}", space, name) for name in code.co_names if name in space]
+    found = [Variable(f"{space['__name__']}.{name}", space, name) for name in _names(code) if name in space]
     cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
     found += [Variable(f"{code.co_qualname}:{code.co_firstlineno} {len(seen)}.{n}", cell, n) for n, cell in cells]
     for one in found:
@@ -186,15 +196,29 @@ def _named_by(function: Any, seen: set[Any]) -> Iterator[Variable]:
             yield from _attributes(one.path, one.get(), 1)
 
 
-def _look(one: Variable) -> tuple[int, list[Any] | None]:
-    """A digest of a value, 0 if it is no plain one; and the value as it travels, if it is small."""
+def _names(code: CodeType) -> list[str]:
+    return [*code.co_names, *(name for one in code.co_consts if isinstance(one, CodeType) for name in _names(one))]
+
+
+def _has_state(value: Any) -> bool:
+    """True for a network or a schedule of torch's; Keras's variables are looked after elsewhere."""
+    return not isinstance(value, (*_PLAIN, type, keras.Layer)) and isinstance(value, Stateful)
+
+
+def _value(one: Variable) -> Any:
     value = one.get()
+    return dict(value.state_dict()) if _has_state(value) else value
+
+
+def _look(one: Variable, weights: value_snapshot.Tracked) -> tuple[int, list[Any] | None]:
+    """A digest of a value, 0 if it is no plain one; and the value as it travels, if it is small."""
+    value = _value(one)
     if value is UNKNOWN or not isinstance(value, _PLAIN) or not _holds_plain(value):
         return 0, None
-    coded = value_snapshot.encode(value, one.path)
+    coded = value_snapshot.encode(value, one.path, weights)
     if coded is None and isinstance(value, np.ndarray):  # all images of a dataset, say
         value = value.flat[:: max(1, value.size // _LOOKED_AT) | 1]
-    return content_digest.digest(value), coded
+    return content_digest.digest(value if coded is None else coded), coded
 
 
 def _holds_plain(value: Any) -> bool:
@@ -207,7 +231,9 @@ def _holds_plain(value: Any) -> bool:
 
 
 def _put(one: Variable, value: Any) -> None:
-    if type(one.get()) is type(value) or (isinstance(one.get(), list | dict) and isinstance(value, list | dict)):
+    if _has_state(one.get()):
+        one.get().load_state_dict(value)
+    elif type(one.get()) is type(value) or (isinstance(one.get(), list | dict) and isinstance(value, list | dict)):
         value_snapshot.put(one, value)
     else:
         one.set(value)
