@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
 os.environ["KERAS_BACKEND"] = "torch"
@@ -36,10 +37,17 @@ def dense(*more: Any, **compiled: Any) -> Any:
     return model
 
 
-def masked(**more: Any) -> Any:
-    model = keras.Sequential([layers.Embedding(9, 4, mask_zero=True), layers.Dense(9, activation="softmax", **more)])
+def masked(mask_zero: bool = True, **more: Any) -> Any:
+    model = keras.Sequential(
+        [layers.Embedding(9, 4, mask_zero=mask_zero), layers.Dense(9, activation="softmax", **more)]
+    )
     model.compile(optimizers.SGD(0.5), "sparse_categorical_crossentropy", metrics=["accuracy"])
     return model
+
+
+def padded() -> Any:
+    texts = sorted((torch.tensor(words[words > 0]) for words in WORDS), key=len)
+    return DataLoader(texts, 50, collate_fn=lambda some: (pad_sequence(some, batch_first=True),) * 2)
 
 
 def two_outputs() -> Any:
@@ -93,6 +101,7 @@ SAME: dict[str, Callable[[], tuple[Any, dict[str, Any]]]] = {
         ARRAYS | {"sample_weight": 1 + np.abs(X[:, 0]) / 10},
     ),
     "optimizer": lambda: (averaged(), ARRAYS | {"validation_data": (X, Y), "callbacks": [callbacks.SwapEMAWeights()]}),
+    "padded": lambda: (masked(), {"x": padded()}),
     "activity": lambda: (dense(layers.ActivityRegularization(l1=0.1)), ARRAYS),
     "masks": lambda: (masked(), {"x": WORDS, "y": WORDS, "batch_size": 50}),
     "two outputs": lambda: (two_outputs(), {"x": {"a": X, "b": X**2}, "y": [Y, X], "batch_size": 50}),
@@ -171,6 +180,12 @@ class Anneals(layers.Layer):
         return x
 
 
+class Samples(layers.Layer):
+    def call(self, x: Any) -> Any:
+        self.add_loss(ops.sum(x**2))
+        return x + keras.random.normal(ops.shape(x))
+
+
 class Largest(keras.metrics.Sum):
     def update_state(self, y: Any, predicted: Any, sample_weight: Any = None) -> None:
         self.total.assign(ops.maximum(self.total, ops.max(predicted)))
@@ -202,6 +217,8 @@ REFUSED: dict[str, Callable[[], tuple[Any, dict[str, Any]]]] = {
     "a train_step of OwnStep's own": lambda: (compiled(OwnStep([layers.Dense(1)])), ARRAYS),
     "the loss is no mean": lambda: (dense(loss=keras.losses.MeanSquaredError(reduction="sum")), ARRAYS),
     "no mean over the samples": lambda: (dense(loss=lambda y, p: ops.std(p[:, 0] - y)), ARRAYS),
+    "loss is no mean over": lambda: (dense(Samples()), ARRAYS),
+    "no mean over the samples of": lambda: (masked(mask_zero=False), {"x": padded()}),
     "different numbers of things": lambda: (
         masked(activity_regularizer="l1"),
         {"x": WORDS, "y": WORDS, "batch_size": 50},

@@ -8,12 +8,16 @@ weights); of all others only a trial tells: the first batch is computed whole an
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import itertools
+from collections.abc import Iterator
 from typing import Any
 
 import keras
 import torch
+from keras.src import backend
 from keras.src.losses import loss as losses
 
 from reknit.core.errors import UsageError
@@ -96,7 +100,7 @@ class _Outcome:
     metrics: dict[str, torch.Tensor]
 
 
-def check(model: Any, batch: Any, slots: int) -> None:
+def check(model: Any, batch: Any, parts: list[Any]) -> None:
     """Try a batch whole and in parts; metrics make their variables meanwhile. The model is as before afterwards.
 
     Raises:
@@ -104,18 +108,16 @@ def check(model: Any, batch: Any, slots: int) -> None:
     """
     kept = [(one, one.value.clone()) for one in model.non_trainable_weights]
     model.eval()  # batch norm and dropout are meant to differ
-    samples = samples_in(batch)
     whole = _try(model, [batch], seed=0)
-    if slots > 1 and not torch.equal(whole.loss, _try(model, [batch], seed=1).loss):
+    if len(parts) > 1 and not torch.equal(whole.loss, _try(model, [batch], seed=1).loss):
         script_misuse.tell(
             "keras mean",
             "the model's loss is random also outside of the training, so it was not tried whether it is a mean over "
             "the samples of a batch: it is taken for one",
         )
-    elif slots > 1:
-        parts = _try(model, [take(batch, part) for part in cut(samples, min(slots, samples))], seed=0)
+    elif len(parts) > 1:
         half = any(layer.compute_dtype in {"float16", "bfloat16"} for layer in model._flatten_layers())
-        _compare(whole, parts, within=5e-2 if half else 1e-3)
+        _compare(whole, _try(model, parts, seed=0), within=5e-2 if half else 1e-3)
     for variable, value in kept:
         variable.assign(value)
     model.reset_metrics()
@@ -131,7 +133,8 @@ def _try(model: Any, parts: list[Any], seed: int) -> _Outcome:
         seed_all(seed)
         seed_generators.begin()
         model.reset_metrics()
-        own, things, _ = compute(model, part, training=False, whole=len(parts) == 1)
+        with _one_noise():
+            own, things, _ = compute(model, part, training=False, whole=len(parts) == 1)
         sums = {id(one): one.value + sums.get(id(one), 0) for one in model.metrics_variables}
         loss, total = loss + own.detach().sum().cpu() * things, total + things
         if trained and own.requires_grad:
@@ -143,13 +146,27 @@ def _try(model: Any, parts: list[Any], seed: int) -> _Outcome:
     return _Outcome(loss / (total or 1), gradient / (total or 1), metrics)
 
 
+@contextlib.contextmanager
+def _one_noise() -> Iterator[None]:
+    """A model that always draws (a VAE) gets the same numbers for each sample, in whatever part it is."""
+
+    def drawn(plain: Any, shape: Any, *args: Any, **options: Any) -> Any:
+        shape = tuple(map(int, shape))
+        return plain((1, *shape[1:])[: len(shape)], *args, **{**options, "seed": 0}).expand(shape).clone()
+
+    with contextlib.ExitStack() as stack:
+        for name in ("normal", "uniform", "truncated_normal"):
+            stack.enter_context(replaced(backend.random, name, functools.partial(drawn, getattr(backend.random, name))))
+        yield
+
+
 def _compare(whole: _Outcome, parts: _Outcome, within: float) -> None:
     if _differ(whole.loss, parts.loss, within / 10) or _differ(whole.gradient, parts.gradient, 5 * within):
         raise UsageError(
             f"the loss is no mean over the samples of a batch: that of the first one is {whole.loss:.6g}, and of its "
             f"parts comes {parts.loss:.6g}, or another gradient",
-            hint='let it give a value for each sample by itself, without reduction="sum"; give add_loss a mean. Or, '
-            + _ONE_SLOT,
+            hint='let it give a value for each sample by itself, without reduction="sum"; give add_loss a mean; '
+            f"mask what collate_fn pads. Or, {_ONE_SLOT}",
         )
     for name, value in whole.metrics.items():
         if _differ(value, parts.metrics[name], 2e-2 + within):  # rounding may turn a guess

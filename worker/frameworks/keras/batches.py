@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import random
 from collections.abc import Callable, Iterator
@@ -55,10 +56,23 @@ class Data:
     def begin_epoch(self) -> None:
         """Tell the dataset."""
 
-    def first_batch(self) -> Any:
-        """A whole batch, the same on each worker."""
+    def first_batch(self) -> tuple[Any, list[Any]]:
+        """A batch, whole and in parts; the same on each worker."""
         dataset: Any = self.loader.dataset
-        return self.loader.collate_fn(dataset.__getitems__(list(range(min(self.batch, len(dataset))))))
+        samples = dataset.__getitems__(list(range(min(self.batch, len(dataset)))))
+
+        def collated(part: slice, seed: int = 0) -> Any:
+            seed_all(seed)
+            return self.loader.collate_fn(copy.deepcopy(samples[part]))
+
+        whole = collated(slice(None))
+        if content_digest.digest(whole) != content_digest.digest(collated(slice(None), seed=1)):
+            return whole, self._cut(whole)  # a collate function that draws makes other parts anyway
+        return whole, [collated(part) for part in batch_parts.cut(len(samples), self.parts(len(samples)))]
+
+    def _cut(self, batch: Any) -> list[Any]:
+        samples = batch_parts.samples_in(batch)
+        return [batch_parts.take(batch, part) for part in batch_parts.cut(samples, self.parts(samples))]
 
     def in_words(self, workers: int) -> str:
         """What a user should know of it at the start."""
@@ -142,8 +156,9 @@ class _Whole(Data):
     def begin_epoch(self) -> None:
         self.adapter.py_dataset.on_epoch_begin()
 
-    def first_batch(self) -> Any:
-        return self._fetch(0)
+    def first_batch(self) -> tuple[Any, list[Any]]:
+        whole = self._fetch(0)
+        return whole, self._cut(whole)
 
     def part(self, number: int) -> Any:
         index, slot = divmod(number, self.slots)

@@ -47,7 +47,7 @@ class FitLoop:
         )
         self._scripts = script_random_generators.kept_by_script(sys._getframe(), {})
         self._seed_for(-1)
-        batch_parts.check(model, data.first_batch(), data.slots)
+        batch_parts.check(model, *data.first_batch())
         self._variables = Variables(model)
         self._kept = KeptValues(model, callbacks.callbacks, {"x": said["x"], "validation": said["validation_data"]})
         self._counters = Counters(model)
@@ -174,7 +174,7 @@ class FitLoop:
         """See `ring.track`."""
         return {
             "begun": self._begun,
-            "steps": self._data.steps,
+            "batches": [self._data.batch, self._data.slots],
             "stopped": self._stopped,
             "stops": bool(self._model.stop_training),
             "logs": self._logs,
@@ -182,7 +182,8 @@ class FitLoop:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """See `ring.track`."""
-        if state["steps"] != self._data.steps:
-            raise StateError(f"an epoch had {state['steps']} batches and has {self._data.steps}: keep the batch_size")
+        batch, slots = state["batches"]
+        if (batch, slots) != (self._data.batch, self._data.slots):  # Keras's counters are numbers of batches
+            raise StateError(f"the run has batch_size={batch} and --slots {slots}: go on with these")
         self._begun = self._data.step = state["begun"]
         self._stopped, self._model.stop_training, self._logs = state["stopped"], state["stops"], state["logs"]
