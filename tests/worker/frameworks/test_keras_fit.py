@@ -37,11 +37,11 @@ def dense(*more: Any, **compiled: Any) -> Any:
     return model
 
 
-def masked(mask_zero: bool = True, **more: Any) -> Any:
+def masked(mask_zero: bool = True, metric: str | None = "accuracy", **more: Any) -> Any:
     model = keras.Sequential(
         [layers.Embedding(9, 4, mask_zero=mask_zero), layers.Dense(9, activation="softmax", **more)]
     )
-    model.compile(optimizers.SGD(0.5), "sparse_categorical_crossentropy", metrics=["accuracy"])
+    model.compile(optimizers.SGD(0.5), "sparse_categorical_crossentropy", metrics=metric and [metric])
     return model
 
 
@@ -101,7 +101,7 @@ SAME: dict[str, Callable[[], tuple[Any, dict[str, Any]]]] = {
         ARRAYS | {"sample_weight": 1 + np.abs(X[:, 0]) / 10},
     ),
     "optimizer": lambda: (averaged(), ARRAYS | {"validation_data": (X, Y), "callbacks": [callbacks.SwapEMAWeights()]}),
-    "padded": lambda: (masked(), {"x": padded()}),
+    "padded": lambda: (masked(metric=None), {"x": padded()}),
     "activity": lambda: (dense(layers.ActivityRegularization(l1=0.1)), ARRAYS),
     "masks": lambda: (masked(), {"x": WORDS, "y": WORDS, "batch_size": 50}),
     "two outputs": lambda: (two_outputs(), {"x": {"a": X, "b": X**2}, "y": [Y, X], "batch_size": 50}),

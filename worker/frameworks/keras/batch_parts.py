@@ -173,7 +173,8 @@ def _compare(whole: _Outcome, parts: _Outcome, within: float) -> None:
             raise UsageError(
                 f"the metric {name} of a batch is not what comes of its parts: {value.tolist()} and "
                 f"{parts.metrics[name].tolist()}",
-                hint=f"let a function give a value for each sample, and a Metric add to its variables. Or, {_ONE_SLOT}",
+                hint=f"let a function give a value for each sample, and a Metric add to its variables; pad all batches "
+                f"to one length. Or, {_ONE_SLOT}",
             )
 
 

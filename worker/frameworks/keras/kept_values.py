@@ -55,9 +55,9 @@ class KeptValues:
         tensors = (one.value for one in model.weights)
         self._weights = {value_snapshot.place(one): (f"weight {number}", one) for number, one in enumerate(tensors)}
         self._callbacks = _numbered(one for one in callbacks if not isinstance(one, keras.callbacks.ProgbarLogger))
-        datasets = {name: one.dataset if isinstance(one, DataLoader) else one for name, one in data.items()}
-        while subsets := {name: one.dataset for name, one in datasets.items() if isinstance(one, Subset)}:
-            datasets |= subsets
+        datasets = dict(data)
+        while inner := {name: one.dataset for name, one in datasets.items() if isinstance(one, DataLoader | Subset)}:
+            datasets |= inner
         self._datasets = {name: one for name, one in datasets.items() if _is_own(one.__class__)}
         self._first = {path: _look(one, self._weights) for path, one in self._places().items()}
         self._objects = {one.path: one.get() for one in self._of_datasets()}
