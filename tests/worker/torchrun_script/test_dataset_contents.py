@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import Dataset, Subset
 
 from reknit.worker.data import content_digest
-from reknit.worker.torchrun_script.late_objects import dataset_contents
 from reknit.worker.torchrun_script.late_objects.dataset_contents import DatasetContents
+from reknit.worker.torchrun_script.script_state import array_changes
 
 
 class Box:
@@ -76,7 +76,7 @@ def test_other_data_are_compared() -> None:
 
 
 def test_what_is_not_seen_to_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dataset_contents, "_MOST_HASHED", 1000)
+    monkeypatch.setattr(array_changes, "MOST_HASHED", 1000)
     data = Data()
     contents = DatasetContents(data)
     data.tensors[1][1, 1] = data.pictures[3][0] = 1

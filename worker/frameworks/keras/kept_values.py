@@ -31,6 +31,8 @@ from reknit.worker.process import script_misuse
 from reknit.worker.script import value_snapshot
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable, has_source, is_a_librarys
 from reknit.worker.state.tracked import Stateful
+from reknit.worker.torchrun_script.script_state import array_changes
+from reknit.worker.torchrun_script.script_state.table_aliases import is_array
 
 _NUMBERS = (*value_snapshot.SCALARS, np.generic)
 _PLAIN = (*_NUMBERS, list, tuple, dict, set, collections.deque, np.ndarray, torch.Tensor)
@@ -38,7 +40,7 @@ _NOT_KEPT = frozenset({"params", "_model", "training", "stop_training", "stop_ev
 """Each worker's own `fit` sets them."""
 _DEEPEST = 3
 _LOOKED_AT = 1 << 16
-"""Numbers of a large array by which it is seen whether it has changed."""
+"""Numbers by which it is seen whether an array has changed that is too large to be hashed, or is a file."""
 
 
 class KeptValues:
@@ -217,7 +219,8 @@ def _look(one: Variable, weights: value_snapshot.Tracked) -> tuple[int, list[Any
         return 0, None
     coded = value_snapshot.encode(value, one.path, weights)
     if coded is None and isinstance(value, np.ndarray):  # all images of a dataset, say
-        value = value.flat[:: max(1, value.size // _LOOKED_AT) | 1]
+        exact = is_array(value) and value.nbytes <= array_changes.MOST_HASHED
+        value = array_changes.digest(value) if exact else value.flat[:: max(1, value.size // _LOOKED_AT) | 1]
     return content_digest.digest(value if coded is None else coded), coded
 
 

@@ -26,8 +26,6 @@ from . import dataset_settings
 _FEW = 64
 _MOST_SENT = 256 << 20
 """Bytes of arrays that go along: with each copy of the state, in one message."""
-_MOST_HASHED = 1 << 30
-"""Bytes of an array up to which all of it is looked at; a larger one may be a file that nobody has read yet."""
 _CONTAINERS = (list, tuple, dict, set)
 
 
@@ -37,8 +35,10 @@ class _Seen:
     def __init__(self, value: Any) -> None:
         self.value, self._items = value, _items(value)
         arrays = [one for one in self._items if is_array(one)] if len(self._items) <= _FEW else []
-        self._hashed = [(one, array_changes.FirstContents(one)) for one in arrays if one.nbytes <= _MOST_HASHED]
-        self._sampled = [(one, array_changes.spots(one)) for one in arrays if one.nbytes > _MOST_HASHED]
+        self._hashed = [
+            (one, array_changes.FirstContents(one)) for one in arrays if one.nbytes <= array_changes.MOST_HASHED
+        ]
+        self._sampled = [(one, array_changes.spots(one)) for one in arrays if one.nbytes > array_changes.MOST_HASHED]
 
     def same(self, value: Any) -> bool:
         items = _items(value)
@@ -117,7 +117,7 @@ def _told(value: Any, path: str) -> bytes | int:
 def _digest(value: Any) -> int:
     """0: what it holds cannot be seen."""
     if is_array(value):
-        digest = array_changes.spots if value.nbytes > _MOST_HASHED else array_changes.digest
+        digest = array_changes.spots if value.nbytes > array_changes.MOST_HASHED else array_changes.digest
         value = tuple(value.shape), digest(value)
     return content_digest.digest(value)
 

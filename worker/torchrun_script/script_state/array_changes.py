@@ -19,6 +19,8 @@ from .written_pages import WrittenPages, read_only_file
 
 _LARGE = 4 << 20
 """Bytes from which on the kernel is asked; no more than these are copied at a time."""
+MOST_HASHED = 1 << 30
+"""Bytes of a dataset's array up to which all of it is looked at; a larger one may be a file, not read yet."""
 _SPOTS = 8
 """Places along each of the first two axes that are looked at first."""
 
