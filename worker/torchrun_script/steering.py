@@ -30,7 +30,7 @@ from .script_state import iterator_state, script_variables
 from .script_state.carried_values import CarriedValues
 from .script_state.fast_forward import FastForward
 from .script_state.leftover_gradients import LeftOver
-from .script_state.script_place import ScriptPlace, Travelling, seek
+from .script_state.script_place import ScriptPlace, Travelling, as_now, seek
 from .script_state.state_objects import LooseTensors, name_all
 
 
@@ -121,14 +121,14 @@ class Steering:
                 self._own.coming = dataclasses.replace(coming, variables={}, zero={}, late=b"")
             else:
                 self._forward.keep_state()
-            self._loops.go_on(away)
+            self._loops.go_on(away, as_now(away.frame))
         drawn = at.loop.count if self.rounds.drawn and at.loop is not None else 0
         if drawn > max(self._run.rounds_before(self.steps.number), len(self._given)):
             raise loop_errors.skipped_batches(self.rounds.loop, drawn - len(self._given))
         if coming is not None and self._take_over(at, coming, drawn) and at.loop is not None:
             if not self.rounds.drawn:
                 at.loop.seek = next((to for to in coming.loops if to.loop == self.rounds.loop), None)
-            self._loops.go_on(at)
+            self._loops.go_on(at, as_now(at.frame))
         self.unopened = not self.rounds.drawn  # an evaluation may come before the script asks for its batches
         if self.rounds.drawn:
             self._open()
@@ -234,7 +234,7 @@ class Steering:
         if not self.rounds.drawn:  # its variables are those of a round that begins
             if at.loop is not None:
                 at.loop.again.append(at.loop.item)
-            self._loops.go_on(at)
+            self._loops.go_on(at, as_now(at.frame))
 
     def _begin_step(self, at: Around, *, endless: bool) -> None:
         if not self.steps.complete:
@@ -309,8 +309,6 @@ class Steering:
             self._ranks.settle()
             return
         self._repeat_inner(frame)
-        if self._kept is not None:
-            script_variables.put_back(self._kept)
         self._repeat(at)
 
     def _tell(self) -> dict[str, Any]:
@@ -334,12 +332,11 @@ class Steering:
         loop, _, kept = self._inner
         at = next((one for one in self._loops.around(frame) if one.loop is loop), None)
         if at is not None and loop.past:
-            script_variables.put_back(kept)
             loop.again.extend(loop.past)
-            self._loops.go_on(at)
+            self._loops.go_on(at, lambda: script_variables.put_back(kept))
 
     def _repeat(self, at: Around) -> None:
-        """Go through the step's rounds once more, with the batches that are in the queue.
+        """Go through the step's rounds once more, with the batches in the queue and the variables as they were.
 
         Raises:
             Continue: always.
@@ -356,7 +353,7 @@ class Steering:
                 at.loop.again.extend(again)
             else:
                 at.loop.again.extend(item for item, _ in self._given.values())
-        self._loops.go_on(at)
+        self._loops.go_on(at, lambda: None if self._kept is None else script_variables.put_back(self._kept))
 
     def _stand_up(self) -> None:
         """This worker does from now on what process 0 does."""

@@ -146,6 +146,16 @@ def drawn_from_next_file():
             read = opened(1)
 
 
+def counts_in_finally():
+    done = 0
+    for _ in range(epochs):
+        for x, y in loader:
+            try:
+                step(x, y, 1 / (1 + done))
+            finally:
+                done += 1
+
+
 # Shards
 
 

@@ -63,7 +63,7 @@ REFUSED |= {
 }
 SAID |= {"head_not_wrapped": "head.weight is trained outside of DistributedDataParallel"}
 SERVED += ["never_zeroed", "outside_the_optimizer", "zeroed_by_hand", "zeroed_in_place", "channels_last"]
-SERVED += ["complex_weights", "codebook", "sampler_told_its_epoch"]
+SERVED += ["counts_in_finally", "complex_weights", "codebook", "sampler_told_its_epoch"]
 GOES_ALONG += ["outside_the_optimizer", "zeroed_by_hand", "channels_last", "sampler_told_its_epoch", "samples_changed"]
 REFUSED |= {
     "zeroed_at_times": "is zeroed after some optimizer steps, and not before step 3",
@@ -78,7 +78,7 @@ SAID |= {
     "sampler_grows": "the sampler gives 24 batches in this epoch, and gave 16 in the first",
     "metric_of_training": "all_gather: of training a worker has some of the micro-batches only",
 }
-GOES_ALONG += ["own_optimizer"]
+GOES_ALONG += ["own_optimizer", "counts_in_finally"]
 MORE_EPOCHS = ["padded_batches", "data_changed", "never_zeroed", "zeroed_in_place", "tensors_changed", "loss_settings"]
 MORE_EPOCHS += ["configuration", "flag_of_a_library"]
 QUICK = {

@@ -203,6 +203,7 @@ class Loops:
         self._places: dict[str, dict[int, list[LoopPlace]]] = {}
         self._running: weakref.WeakValueDictionary[tuple[int, str], Loop] = weakref.WeakValueDictionary()
         self._target: tuple[str, int] | None = None
+        self._then: Callable[[], None] = lambda: None
         self._runs: collections.Counter[str] = collections.Counter()
         self.training: frozenset[str] = frozenset()
 
@@ -235,7 +236,8 @@ class Loops:
         """True if this is the loop that `go_on` has named."""
         if self._target != (id_, id(sys._getframe(1))):  # noqa: SLF001
             return False
-        self._target = None
+        then, self._target, self._then = self._then, None, lambda: None
+        then()
         return True
 
     # ------------------------------------------------------------------------------------------------ for the driver
@@ -260,13 +262,13 @@ class Loops:
             frame = frame.f_back
         return found
 
-    def go_on(self, one: Around) -> NoReturn:
-        """Leave everything inside a loop, and go on with its next round.
+    def go_on(self, one: Around, then: Callable[[], None] = lambda: None) -> NoReturn:
+        """Leave everything inside a loop, and go on with its next round; `then` is called behind all `finally:`.
 
         Raises:
             Continue: always.
         """
-        self._target = one.place.id, id(one.frame)
+        self._target, self._then = (one.place.id, id(one.frame)), then
         raise Continue(one.place.id)
 
     def check(self) -> None:

@@ -37,9 +37,10 @@ class LeftOver:
         self._parameters, self._names = list(named), list(named.values())
         self._taken = False
         self._there: dict[int, torch.Tensor | None] = {}  # the script's own tensors; None: they were another worker's
-        self._copies: dict[int, torch.Tensor] = {}  # in host memory, of those that may count
+        self._copies: dict[int, torch.Tensor] = {}  # of those that may count
         self._dropped: set[int] = set()
         self._seen: set[int] = set()  # to be dropped, in this step
+        self._counts: set[int] = set()  # were left, and not zero, at the newest look
         self._lent = False
         self._left: dict[int, torch.Tensor | None] = {}  # None: zeros
 
@@ -67,7 +68,8 @@ class LeftOver:
         if not self._lent:
             return
         self._lent, left = False, self._gradients()
-        counts = _not_zero({n: one for n, one in left.items() if n in self._copies or n in self._dropped})
+        unknown = {n: one for n, one in left.items() if n in self._copies or n in self._dropped}
+        counts = self._counts = _not_zero(unknown)
         for number in left:
             self._parameters[number].grad = None
         self._left = {n: one.clone() if n in counts and n in self._copies else None for n, one in left.items()}
@@ -99,7 +101,9 @@ class LeftOver:
 
     def _copied(self, gradients: dict[int, torch.Tensor]) -> dict[int, torch.Tensor]:
         maybe = {n: one for n, one in gradients.items() if not self.used or n not in self._dropped}
-        return {number: maybe[number].detach().to("cpu", copy=True) for number in sorted(_not_zero(maybe))}
+        # in host memory until they are known to count: a GPU may have no room for all gradients once more
+        places = {n: maybe[n].device if n in self._counts else "cpu" for n in sorted(_not_zero(maybe))}
+        return {number: maybe[number].detach().to(place, copy=True) for number, place in places.items()}
 
     def _made(self, number: int) -> torch.Tensor:
         one = self._parameters[number]

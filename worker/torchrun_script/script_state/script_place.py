@@ -7,6 +7,7 @@ The place is that of the loops around the one over the batches; how far that one
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, Protocol
@@ -15,6 +16,8 @@ from reknit.core import msgpack_codec
 from reknit.core.errors import UsageError
 from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from reknit.worker.torchrun_script.loops.loop_steering import Around, Position
+
+from . import script_variables
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,6 +92,11 @@ def seek(
             one.loop.seek = to
             return one, {inner.loop: inner for inner in there[number + 1 :]}
     return None, {}
+
+
+def as_now(frame: FrameType) -> Callable[[], None]:
+    """Return what undoes later changes of variables: the script's `finally:` is run on the way to another round."""
+    return functools.partial(script_variables.put_back, script_variables.keep(frame))
 
 
 class Draws(Protocol):
