@@ -162,10 +162,14 @@ class SamplerOrder:
         """Raises UsageError: the copies were given other ranks in vain; all would train on one process's samples."""
         if len(each) < 2 or self._count:
             return
-        first, *others = (list(map(repr, itertools.chain.from_iterable(one))) for one in each[:3])
-        # each may go through all samples, or draw from a handful, in an order of its own
-        shard = _FEW < len(set(first)) < self._samples and all(set(one) == set(first) for one in others)
-        if shard or (len(set(first)) > 1 and all(one == first for one in others)):
+        first, *others = (list(itertools.chain.from_iterable(one)) for one in (each[0], each[1], each[-1]))
+        if all(repr(one) == repr(first) for one in others):  # repeated augmentation does so by its rank, for some V
+            in_vain = len(first) > 1 and not _reads_rank(_with_ranks(self._sampler))
+        else:  # one share, which the rank only shuffles
+            share = set(map(repr, first))
+            in_vain = _FEW < len(share) == len(first) < self._samples
+            in_vain = in_vain and all(set(map(repr, one)) == share for one in others)
+        if in_vain:
             raise UsageError(
                 f"{type(self._sampler).__name__} gives the same samples whatever its rank is set to: it has taken its "
                 "share when it was made, and a worker computes the batches of several processes",
@@ -216,6 +220,11 @@ def _in_epoch(sampler: Any, epoch: int) -> Any:
 
 def _with_ranks(sampler: Any) -> Any:
     return next((one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None)
+
+
+def _reads_rank(sampler: Any) -> bool:
+    """True if its `__iter__` names `.rank`."""
+    return "rank" in getattr(getattr(type(sampler).__iter__, "__code__", None), "co_names", ())
 
 
 def _epoch_of(sampler: Any) -> int | None:

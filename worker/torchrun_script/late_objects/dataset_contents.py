@@ -119,7 +119,8 @@ def _digest(value: Any) -> int:
     if is_array(value):
         digest = array_changes.spots if value.nbytes > array_changes.MOST_HASHED else array_changes.digest
         value = tuple(value.shape), digest(value)
-    return content_digest.digest(value)
+    # a table of other things may be a cache of pictures, which is another one in each worker
+    return 0 if isinstance(value, dict) else content_digest.digest(value)
 
 
 def _filled(here: Any, value: Any) -> bool:

@@ -21,6 +21,7 @@ from reknit.worker.torchrun_script.script_state.table_aliases import is_array
 _FEW = 64
 _MOST_ITEMS, _MOST_BYTES = 2_000_000, 64 << 20
 _DEEPEST = 4
+_FILLS = ("append", "appendleft", "extend", "add", "put", "setdefault", "update", "pop", "move_to_end")
 _SEEDED = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 """For each slot anew, whichever object it is."""
 
@@ -87,7 +88,7 @@ def _written_by_reading(kind: type) -> frozenset[str]:
 def _written(function: FunctionType) -> set[str]:
     """Attributes that it sets, or names in a line that fills something: a cache."""
     code = [(one, one.positions and one.positions.lineno) for one in dis.get_instructions(function)]
-    fills = {line for one, line in code if one.opname in {"STORE_SUBSCR", "STORE_SLICE"} or one.argval == "append"}
+    fills = {line for one, line in code if one.opname in {"STORE_SUBSCR", "STORE_SLICE"} or one.argval in _FILLS}
     return {
         one.argval for one, line in code if one.opname == "STORE_ATTR" or (one.opname == "LOAD_ATTR" and line in fills)
     }

@@ -23,7 +23,8 @@ class ModelChanges:
     def _now(self) -> dict[str, int | str]:
         found: dict[str, int | str] = {}
         for path, module in self._modules():
-            found[_LAYER + path] = type(module).__name__
+            listed = isinstance(module, torch.nn.Sequential | torch.nn.ModuleList)
+            found[_LAYER + path] = f"{type(module).__name__} {len(module._modules) if listed else ''}"
             hooks = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks
             found[_MODULE + path] = sum(map(len, hooks))
             for name, one in module.named_parameters(path, recurse=False):
@@ -34,7 +35,7 @@ class ModelChanges:
         """What has changed -> the class of a layer, or how many hooks more: rank 0 may have begun with some."""
         found: dict[str, int | str] = {}
         for name, now in self._now().items():
-            if now != (first := self._first.get(name, 0)):
+            if now != (first := self._first.get(name, now)):  # what forward makes when it needs it, it makes anywhere
                 found[name] = now if isinstance(now, str) else now - int(first)
         return found
 

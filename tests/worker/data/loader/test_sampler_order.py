@@ -174,3 +174,38 @@ def test_generators_of_the_script_are_left_alone() -> None:
 def test_a_sampler_that_gives_nothing() -> None:
     with pytest.raises(UsageError, match="gives no sample"):
         of(DataLoader(ROWS, batch_size=5, sampler=SubsetRandomSampler([])))  # type: ignore[arg-type]
+
+
+class Repeated(Sampler[int]):
+    """Each sample three times, for as many augmentations, as in DeiT."""
+
+    def __init__(self, ranks: int) -> None:
+        self.num_replicas, self.rank = ranks, 0
+
+    def __len__(self) -> int:
+        return 36 // self.num_replicas
+
+    def __iter__(self) -> Iterator[int]:
+        return iter([i // 3 for i in range(108)][self.rank :: self.num_replicas][: len(self)])
+
+
+class CutWhenMade(Repeated):
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(len(self)))
+
+
+class ShuffledByRank(Repeated):
+    def __iter__(self) -> Iterator[int]:
+        return iter(random.Random(self.rank).sample(range(len(self)), len(self)))
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 4, 6])
+def test_ranks_may_have_the_same_samples_on_purpose(ranks: int) -> None:
+    batches = of(DataLoader(ROWS, batch_size=3, sampler=Repeated(ranks)), slots=ranks)
+    assert sorted(itertools.chain(*slots_of(batches, 0))) == [i // 3 for i in range(36)]
+
+
+@pytest.mark.parametrize("kind", [CutWhenMade, ShuffledByRank])
+def test_a_share_that_does_not_follow_the_rank_is_refused(kind: type[Repeated]) -> None:
+    with pytest.raises(UsageError, match="gives the same samples whatever its rank is set to"):
+        of(DataLoader(ROWS, batch_size=3, sampler=kind(3)), slots=3)

@@ -1,0 +1,45 @@
+"""Fused optimizers pair weights, gradients and their own state by the place in memory: all must be laid out alike."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+
+from reknit.worker.gradient.flat_buffer import Flat
+from reknit.worker.state.tracked import Tracked
+from support.worker.sent_state import send
+
+
+def built() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    torch.manual_seed(0)
+    model = torch.nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
+    return model, torch.optim.AdamW(model.parameters(), 0.1, fused=True)
+
+
+def backward(model: torch.nn.Module) -> None:
+    model.zero_grad()
+    model(torch.linspace(-1, 2, 48).view(1, 3, 4, 4)).sin().sum().backward()
+
+
+def test_a_step_through_the_flat_buffer_is_the_plain_one() -> None:
+    (plain, its), (model, optimizer) = built(), built()
+    flat = Flat(Tracked(model=model))
+    buffer = np.zeros(flat.shape.sections[-1].end, np.uint8)
+    backward(plain)
+    backward(model)
+    flat.collect(buffer, weight=1.0, scale=1.0, loss=0.0, counts=1.0)
+    flat.apply(buffer, samples=1, micro_batch=1, used=1)
+    its.step()
+    optimizer.step()
+    assert torch.equal(model.weight, plain.weight)
+
+
+def test_who_has_got_the_state_steps_as_its_donor() -> None:
+    both = built(), built()
+    backward(both[0][0])
+    both[0][1].step()
+    send(*(Tracked(model=model, optimizer=optimizer) for model, optimizer in both))
+    for model, optimizer in both:
+        backward(model)
+        optimizer.step()
+    assert torch.equal(both[0][0].weight, both[1][0].weight)
