@@ -84,7 +84,8 @@ def attribute(holder: Any, name: str) -> Any:  # noqa: PLR0911 - a kind each
                 return held[name]
     found = inspect.getattr_static(holder, name, UNKNOWN)
     if isinstance(found, FunctionType) and not isinstance(holder, ModuleType | type):
-        return MethodType(found, holder)
+        # `self.loader = default_loader` is no method
+        return found if getattr(holder, "__dict__", {}).get(name) is found else MethodType(found, holder)
     if isinstance(found, staticmethod):
         return found.__func__
     if isinstance(found, classmethod):

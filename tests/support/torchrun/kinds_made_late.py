@@ -186,8 +186,24 @@ def padded_batches():
             predictions.append(torch.zeros(100))
 
 
+def read(tensor, i):
+    return tensor[i]
+
+
+class Folder(Numbers):
+    """Keeps a function, as torchvision's `ImageFolder` does."""
+
+    def __init__(self):
+        super().__init__()
+        self.loader = read
+
+    def __getitem__(self, i):
+        return self.loader(self.x, i), self.y[i]
+
+
 def data_changed():
-    data = loader.dataset
+    data = Folder()
+    loader = DataLoader(data, batch_size=4, sampler=sampler)
     for epoch in range(epochs):
         train(loader)
         if epoch == 0:

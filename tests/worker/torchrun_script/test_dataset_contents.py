@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,7 @@ from torch.utils.data import Dataset, Subset
 
 from reknit.worker.data import content_digest
 from reknit.worker.torchrun_script.late_objects.dataset_contents import DatasetContents
+from reknit.worker.torchrun_script.late_objects.late_objects import LateObjects
 from reknit.worker.torchrun_script.script_state import array_changes
 
 
@@ -83,3 +85,9 @@ def test_what_is_not_seen_to_change(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not contents.export()
     data.tensors[1].fill(1)
     assert list(contents.export()) == ["the dataset.tensors"]
+
+
+def test_a_function_that_a_dataset_keeps_is_no_change() -> None:
+    data: Any = Data()
+    data.loader = changed
+    assert not LateObjects(sys._getframe(), {}, data, lambda _: False).export(None)

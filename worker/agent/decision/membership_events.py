@@ -119,7 +119,7 @@ def _fell_out(state: State, place: Place, world: WorldChanged, now: float) -> De
         return Decision(state)  # its script has raised: it will not come back, and has that long to end
     said = Say(
         f"{place.worker} is not in world {world.generation} ({world.reason or 'no reason given'}); "
-        f"it has {state.evict_grace:g} s to come back"
+        f"if it lives, it has {state.evict_grace:g} s to come back"
     )
     return Decision(state, (said,))
 

@@ -102,7 +102,8 @@ def _starting(status: Status) -> str:
     new = _coming(status)
     ready = sum(w.state != "starting" for w in new)
     came = f": {in_words(len(new))}, {ready} ready" if new else ""
-    before = f"; {status.committed} of {status.steps} steps were committed before" if status.committed else ""
+    of = f" of {status.steps}" if status.steps else ""  # a script for torchrun does not say how many there will be
+    before = f"; {status.committed}{of} steps were committed before" if status.committed else ""
     return f"starting{came}{before}"
 
 
