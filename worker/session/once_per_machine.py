@@ -39,6 +39,13 @@ def once(name: str, run: str) -> Iterator[bool]:
         file.flush()
 
 
+def is_done(name: str, run: str) -> bool:
+    """True if somebody has; not to be asked by a process that is doing it, which would lose its lock."""
+    with _open(name, run) as file:
+        file.seek(0)
+        return file.read() == _DONE
+
+
 @contextlib.contextmanager
 def _open(name: str, run: str) -> Iterator[BufferedRandom]:
     try:

@@ -230,8 +230,8 @@ class Learning:
         """The script seems to come to its first `loss.backward()`: a model has computed with gradients."""
         if self._calls or not SteeredModel.outputs.trains:
             return False
-        innermost = {_key(one.around[0]) for one in (self._loaded, self._made) if one.around}
-        return any(_key(one) in innermost for one in self._loops.around(frame))
+        around = self._loops.around(frame)
+        return self._loaded.feeds(around) or self._made.feeds(around)
 
     def means(self, tensors: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...] | None:
         """Return something for the loss of this round, which is gone through again."""

@@ -146,6 +146,27 @@ def drawn_from_next_file():
             read = opened(1)
 
 
+def sums_behind_a_generator():
+    """As DINO does for its centre, with batches from `log_every`."""
+
+    def logged():
+        for batch in loader:  # noqa: UP028 - as there
+            yield batch
+        print("done")
+
+    def one_epoch():
+        for x, y in logged():
+            output = model(x)
+            centre = output.detach().sum(0)
+            dist.all_reduce(centre)
+            optimizer.zero_grad()
+            F.cross_entropy(output, y).backward()
+            optimizer.step()
+
+    for _ in range(epochs):
+        one_epoch()
+
+
 def counts_in_finally():
     done = 0
     for _ in range(epochs):

@@ -70,3 +70,22 @@ def test_keras_without_the_ring_is_refused_with_what_to_do_instead(place: Place,
     run = place.call("run", str(place.script("s.py", f"import keras\nkeras.Model().{call}()")), code=1)
     assert said in run.shown
     assert ("KERAS_BACKEND=torch" if call == "fit" else "call model.fit") in run.shown
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(280)
+@pytest.mark.parametrize(
+    ("library", "file"),
+    [
+        ("transformers", "checkpoint-4/trainer_state.json"),
+        ("lightning", "epoch=1.ckpt"),
+        ("accelerate", "1/optimizer.bin"),
+    ],
+)
+def test_a_checkpoint_that_the_lead_dies_in_is_written_by_the_next(place: Place, library: str, file: str) -> None:
+    top, *parts = (SCRIPTS / "dies_saving.py").read_text().split("\n# ")
+    script = place.script("train.py", f"{top}\n# {next(one for one in parts if one.startswith(library))}")
+    (folder := place.folder / "out").mkdir()
+    run = place.call("run", "--nproc-per-node", "3", "--slots", "2", str(script), str(folder), within=200)
+    assert (folder / "died").exists()
+    assert (folder / file).exists(), run.shown

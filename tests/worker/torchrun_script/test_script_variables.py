@@ -8,6 +8,7 @@ import sys
 import types
 from typing import NamedTuple
 
+import pytest
 import torch
 
 from reknit.worker.torchrun_script.script_state import script_variables
@@ -78,3 +79,10 @@ def test_counters_that_become_tensors_and_back():
     with script_variables.as_it_was(first, sys._getframe()):
         assert (meter.sum, total.item()) == (0.0, 0.0)
     assert (meter.sum, total.item()) == (1.0, 1.0)
+
+
+def test_a_table_that_a_library_fills_when_it_is_asked_is_left_alone() -> None:
+    table = pytest.importorskip("transformers").MODEL_MAPPING
+    frame = sys._getframe()
+    script_variables.put_back(script_variables.keep(frame))
+    assert not any(one.get() is table for one in script_variables.every(frame))

@@ -63,7 +63,7 @@ REFUSED |= {
 }
 SAID |= {"head_not_wrapped": "head.weight is trained outside of DistributedDataParallel"}
 SERVED += ["never_zeroed", "outside_the_optimizer", "zeroed_by_hand", "zeroed_in_place", "channels_last"]
-SERVED += ["counts_in_finally", "complex_weights", "codebook", "sampler_told_its_epoch"]
+SERVED += ["sums_behind_a_generator", "counts_in_finally", "complex_weights", "codebook", "sampler_told_its_epoch"]
 GOES_ALONG += ["outside_the_optimizer", "zeroed_by_hand", "channels_last", "sampler_told_its_epoch", "samples_changed"]
 REFUSED |= {
     "zeroed_at_times": "is zeroed after some optimizer steps, and not before step 3",

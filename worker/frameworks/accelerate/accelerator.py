@@ -18,6 +18,7 @@ from accelerate.utils import recursively_apply, send_to_device
 from torch.utils.data import DataLoader, IterableDataset
 
 from reknit.core.errors import UsageError
+from reknit.worker.frameworks.lead_saves import LeadSaves
 from reknit.worker.torchrun_script.intercepted_calls import Driver
 
 from .batch_order import Epochs
@@ -44,6 +45,7 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
     """See the module."""
 
     driver: ClassVar[Driver]  # leads the script
+    saves: ClassVar[LeadSaves]
 
     def __init__(self, *args: Any, **options: Any) -> None:
         given = inspect.signature(accelerate_init).bind(self, *args, **options).arguments
@@ -136,6 +138,14 @@ class RingAccelerator(accelerate.Accelerator):  # type: ignore[misc]
                 f"or {_RESTART}",
             )
         return bool(super().check_trigger())
+
+    def save_state(self, *args: Any, **options: Any) -> Any:
+        """As Accelerate's; if the main process dies in it, the next one saves, unless folders are numbered."""
+        plain, found = super().save_state, list[Any]()
+        numbered = self.project_configuration.automatic_checkpoint_naming  # it refuses a folder that is there
+        if numbered or not self.saves.save(lambda: found.append(plain(*args, **options)), lead=False):
+            return plain(*args, **options)  # each process has random numbers to save
+        return found[0]
 
     # -------------------------------------------------------------------------------------------------- accumulation
 

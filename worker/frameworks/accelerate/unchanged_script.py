@@ -48,7 +48,11 @@ def _prepare(processes: Processes) -> None:
     module = importlib.import_module("reknit.worker.frameworks.accelerate.accelerator")
     importlib.import_module("accelerate.local_sgd").LocalSGD = module.RefusedLocalSGD  # type: ignore[attr-defined]
     ours = module.RingAccelerator
-    ours.driver = processes.driver
+    ours.driver = driver = processes.driver
+    ours.saves = module.LeadSaves(
+        lambda name: processes.others(name) if driver.steers and driver.steering else None,
+        lambda: processes.ranks.zero,
+    )
     processes.function = lambda function: function  # an evaluation has all batches: nobody is to be run for it
     processes.scope.how_to_evaluate = (
         "call accelerator.gather_for_metrics inside the loop over the batches, and nothing that gathers behind it "

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from typing import Any
 
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
+
+from reknit.worker.frameworks.lead_saves import LeadSaves
 
 
 class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
@@ -20,6 +23,7 @@ class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
 
     lead: bool  # this worker writes files and logs
     files: set[str]
+    saves = LeadSaves(lambda _: None, bool)  # nobody is waited for, until the ring is joined
 
     @classmethod
     def take(cls, strategy: SingleDeviceStrategy) -> RingStrategy:
@@ -41,7 +45,8 @@ class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """See `Strategy`."""
         self.files.add(os.fspath(filepath))
-        super().save_checkpoint(checkpoint, filepath, storage_options)
+        write = functools.partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
+        self.saves.save(write, lead=self.lead)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """See `Strategy`."""

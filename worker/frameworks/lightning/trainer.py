@@ -12,6 +12,7 @@ import lightning
 
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.frameworks.accumulation_steps import processes
+from reknit.worker.frameworks.lead_saves import LeadSaves
 from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import join
 
@@ -51,6 +52,8 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
             )
         with join() as ring:
             loop.ring = ring
+            if not any(getattr(one, "_train_time_interval", None) for one in self.callbacks):  # each has its own clock
+                strategy.saves = LeadSaves.of(ring._session)  # noqa: SLF001 - ours
             for logger in self.loggers if context is not None else ():
                 if getattr(logger, "_version", "") is None:  # it would take the next free number, each worker another
                     logger._version = ring.run  # noqa: SLF001 - a parameter of each of them, and no property

@@ -69,7 +69,7 @@ def check(trainer: Any, module: LightningModule) -> None:
 
 def _found(trainer: Any, module: LightningModule) -> Iterator[tuple[str, str]]:
     if not isinstance(trainer.strategy, SingleDeviceStrategy):
-        devices = "leave out strategy= and devices=: `reknit run --nproc-per-node 4 --slots 4` gives each worker a GPU"
+        devices = f"leave out strategy= and devices=, and say `reknit run --nproc-per-node {trainer.num_devices}`"
         yield f"{type(trainer.strategy).__name__}", devices
     if not module.automatic_optimization:
         by_hand = (

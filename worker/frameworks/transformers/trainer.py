@@ -28,6 +28,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from reknit.core.errors import UsageError
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.frameworks.accumulation_steps import MicroBatches, processes
+from reknit.worker.frameworks.lead_saves import BehindTheRing, LeadSaves
 from reknit.worker.frameworks.loader import first_batch, ring_loader
 from reknit.worker.frameworks.user_attributes import OwnAttributes
 from reknit.worker.process import script_misuse
@@ -55,6 +56,8 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
     _steps: Iterator[Step] | None = None
     _last: Step | None = None
     _accumulation: Accumulation
+    _saves = LeadSaves(lambda _: None, bool)
+    _behind: BehindTheRing | None = None
     _is_lead = True
     _steps_of_one = 0
 
@@ -74,7 +77,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 raise ValueError(f"No valid checkpoint found in output directory ({self.args.output_dir})")
         self.callback_handler = RingCallbackHandler.of(self.callback_handler)
         with join() as ring:
-            self.ring = ring
+            self.ring, self._saves = ring, LeadSaves.of(ring._session)
             if context is not None:
                 self._be_lead(lead=False)  # nobody is before the first step
             with register_optimizer_step_pre_hook(self._refuse_own_loop):
@@ -235,9 +238,13 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
 
     def _save_checkpoint(self, model: torch.nn.Module, trial: Any) -> None:
         """The lead writes; the others know where the best model is."""
-        if self._is_lead:
-            super()._save_checkpoint(model, trial)
-        elif self.state.best_global_step == self.state.global_step:
+
+        def write() -> None:
+            self._be_lead(lead=True)
+            super(RingTraining, self)._save_checkpoint(model, trial)
+
+        written = self._saves.save(write, lead=self._is_lead)
+        if not written and self.state.best_global_step == self.state.global_step:
             folder = f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}"
             self.state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), folder)  # noqa: PTH118 - as there
 
@@ -249,4 +256,11 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 next(steps, None)
             steps.close()  # type: ignore[attr-defined]
             self._be_lead(lead=self.ring.lead)
+            self._behind = BehindTheRing(self.ring._session)
         return super()._finalize_training(*args, **options)
+
+    def save_model(self, output_dir: str | None = None, *args: Any, **options: Any) -> None:
+        """As the library's; after training the lead's neighbours wait for it: scripts load what they have saved."""
+        super().save_model(output_dir, *args, **options)
+        if self._behind is not None:
+            self._behind.saved(os.fspath(output_dir or self.args.output_dir))

@@ -17,6 +17,7 @@ import collections
 import contextlib
 import ctypes
 import functools
+import inspect
 import operator
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -213,7 +214,7 @@ def every(frame: FrameType | None, also: Iterable[str] = ()) -> Iterator[Variabl
         if isinstance(one, _Space):
             new = [path[len(one.path) :] for path in also if path.startswith(one.path)]
             for name in dict.fromkeys([*one.names, *filter(str.isidentifier, new)]):
-                if name != "__builtins__":
+                if name != "__builtins__" and not _LAZY[type(one.names.get(name))]:
                     yield Variable(f"{one.path}{name}", one.holder, name)
 
 
@@ -308,7 +309,7 @@ def _by_type(names: tuple[str, ...], kinds: tuple[type, ...]) -> _Names:
 
 
 def _may_hold(name: Any, kind: type) -> bool:
-    return _OPENED[kind] and not str(name).startswith("__")
+    return _OPENED[kind] and not _LAZY[kind] and not str(name).startswith("__")
 
 
 def _functions_and_modules(frame: FrameType | None) -> Iterator[_Space]:
@@ -391,6 +392,8 @@ OWN_FILE = _Known(is_the_scripts)
 _OWN_MODULE = _Known(lambda module: is_the_scripts(getattr(module, "__file__", None) or ""))
 _SCALAR = _Known(lambda kind: issubclass(kind, _SCALARS))
 OWN_CLASS = _Known(_are_objects)
+_LAZY = _Known(lambda kind: issubclass(kind, dict) and inspect.isfunction(kind.items) and not _is_own(kind))
+"""True for a library's table that makes its items when it is asked, as transformers' `MODEL_MAPPING` does."""
 _HOLDERS = (*_Container, torch.Tensor, torch.nn.Module, torch.optim.Optimizer, ModuleType)
 _OPENED = _Known(lambda kind: not _SCALAR[kind] and (issubclass(kind, _HOLDERS) or OWN_CLASS[kind]))
 """False for what needs no second look: numbers, and functions and classes, of which a module is full."""
