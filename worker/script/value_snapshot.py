@@ -17,7 +17,7 @@ from reknit.core import msgpack_codec
 from reknit.core.errors import StateError
 from reknit.formats.non_tensor_codec import Encoder, decode, dtype_name, dtype_named
 
-from .resolve_objects import UNKNOWN, Variable
+from .resolve_objects import UNKNOWN, Variable, is_a_librarys
 
 SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, dict, set, collections.deque, collections.Counter, collections.defaultdict, np.ndarray)
@@ -80,6 +80,11 @@ def has_parameters(value: Any, depth: int = 4) -> bool:
         return isinstance(value, torch.nn.Parameter)
     parts = itertools.chain.from_iterable(value.items()) if isinstance(value, dict) else value
     return any(has_parameters(one, depth - 1) for one in itertools.islice(parts, _FEW) if not isinstance(one, SCALARS))
+
+
+def is_lazy(kind: type) -> bool:
+    """True for a library's table that makes its items when it is asked, as transformers' `MODEL_MAPPING` does."""
+    return issubclass(kind, dict) and isinstance(kind.items, types.FunctionType) and is_a_librarys(kind)
 
 
 class State(dict[str, torch.Tensor]):
@@ -228,6 +233,16 @@ def _items(value: Any) -> int:
     return count
 
 
+def refill(container: Any, items: Any) -> None:
+    """Give a list, table or set other items; a table one by one, since transformers' outputs forbid `update`."""
+    container.clear()
+    if isinstance(container, dict):
+        for key, item in items.items():
+            container[key] = item
+    else:
+        container.update(items) if isinstance(container, set) else container.extend(items)
+
+
 def put(one: Variable, value: Any) -> None:
     """In place where that is possible: others may hold the same tensor or list."""
     here = one.get()
@@ -245,7 +260,6 @@ def put(one: Variable, value: Any) -> None:
     elif isinstance(here, list) and isinstance(value, list):
         here[:] = value
     elif (isinstance(here, dict) and isinstance(value, dict)) or (isinstance(here, set) and isinstance(value, set)):
-        here.clear()
-        here.update(value)
+        refill(here, value)
     elif here is UNKNOWN or isinstance(here, (*SCALARS, *_CONTAINERS, np.generic, torch.Tensor)):
         one.set(value)

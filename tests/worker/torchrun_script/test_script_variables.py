@@ -11,6 +11,7 @@ from typing import NamedTuple
 import pytest
 import torch
 
+from reknit.worker.torchrun_script.collectives.reachable_objects import Finder
 from reknit.worker.torchrun_script.script_state import script_variables
 
 total = 0
@@ -86,3 +87,15 @@ def test_a_table_that_a_library_fills_when_it_is_asked_is_left_alone() -> None:
     frame = sys._getframe()
     script_variables.put_back(script_variables.keep(frame))
     assert not any(one.get() is table for one in script_variables.every(frame))
+    finder = Finder(frozenset(), set())
+    finder.look([table])
+    assert not finder.cells
+
+
+def test_a_models_output_of_transformers_is_taken_over() -> None:
+    kind = pytest.importorskip("transformers.modeling_outputs").SequenceClassifierOutput
+    outputs = kind(logits=torch.ones(2))
+    theirs = {path: one for path, one in script_variables.export(sys._getframe(), {}).items() if "outputs" in path}
+    outputs = kind(logits=torch.zeros(2))
+    script_variables.take_over(sys._getframe(), theirs)
+    assert outputs.logits.all()

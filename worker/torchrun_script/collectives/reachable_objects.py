@@ -14,6 +14,8 @@ import numpy as np
 import torch
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from reknit.worker.script import value_snapshot
+
 from .mutable_object import (
     MISSING,
     Cell,
@@ -132,6 +134,8 @@ class Finder:
             self.cells.append(Value(one.copy, functools.partial(np.copyto, one), same_array))
 
     def _dict(self, one: dict[Any, Any], name: str) -> None:
+        if value_snapshot.is_lazy(type(one)):
+            return
         if len(one) <= _LARGE:
             self.cells.append(Table(one))
         if len(one) <= _MANY:

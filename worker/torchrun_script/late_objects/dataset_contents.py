@@ -17,6 +17,7 @@ from reknit.core.errors import StateError
 from reknit.formats.non_tensor_codec import Encoder
 from reknit.worker.data import content_digest
 from reknit.worker.process import script_misuse
+from reknit.worker.script import value_snapshot
 from reknit.worker.state.value_bytes import from_bytes, to_bytes
 from reknit.worker.torchrun_script.script_state import array_changes
 from reknit.worker.torchrun_script.script_state.table_aliases import is_array
@@ -134,7 +135,6 @@ def _filled(here: Any, value: Any) -> bool:
     if isinstance(here, tuple):
         return len(here) == len(value) and all(map(_filled, here, value))
     if isinstance(here, list | dict | set):
-        here.clear()
-        here.extend(value) if isinstance(here, list) else here.update(value)
+        value_snapshot.refill(here, value)
         return True
     return False

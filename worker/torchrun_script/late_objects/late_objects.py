@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from reknit.worker.data.loader import dataset_changes
 from reknit.worker.process import script_misuse
 from reknit.worker.script.resolve_objects import UNKNOWN, Variable
-from reknit.worker.script.value_snapshot import SCALARS
+from reknit.worker.script.value_snapshot import SCALARS, refill
 from reknit.worker.state.value_bytes import from_bytes, to_bytes
 from reknit.worker.torchrun_script.script_state import array_changes, script_variables
 
@@ -151,8 +151,7 @@ class LateObjects:
                 continue
             self._first[path] = _TAKEN
             if in_place and type(was) is type(value) and isinstance(was, list | dict | collections.deque):
-                was.clear()  # others may hold it, too
-                was.update(value) if isinstance(was, dict) else was.extend(value)
+                refill(was, value)  # others may hold it, too
             elif in_place and type(was) is type(value) and isinstance(was, torch.nn.Module):
                 vars(was).update(vars(value))
             elif in_place and type(was) is type(value) and dataset_settings.is_table(was) and was.shape == value.shape:

@@ -17,7 +17,6 @@ import collections
 import contextlib
 import ctypes
 import functools
-import inspect
 import operator
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -131,8 +130,7 @@ def put_back(kept: Kept) -> None:
         if isinstance(before, int):
             del container[before:]
         elif not _holds(container, before):
-            container.clear()
-            container.extend(before) if isinstance(container, list | collections.deque) else container.update(before)
+            value_snapshot.refill(container, before)
     for tensor, version, copy in kept.tensors:
         if value_snapshot.version(tensor) != version:
             with torch.no_grad():
@@ -392,8 +390,7 @@ OWN_FILE = _Known(is_the_scripts)
 _OWN_MODULE = _Known(lambda module: is_the_scripts(getattr(module, "__file__", None) or ""))
 _SCALAR = _Known(lambda kind: issubclass(kind, _SCALARS))
 OWN_CLASS = _Known(_are_objects)
-_LAZY = _Known(lambda kind: issubclass(kind, dict) and inspect.isfunction(kind.items) and not _is_own(kind))
-"""True for a library's table that makes its items when it is asked, as transformers' `MODEL_MAPPING` does."""
+_LAZY = _Known(value_snapshot.is_lazy)
 _HOLDERS = (*_Container, torch.Tensor, torch.nn.Module, torch.optim.Optimizer, ModuleType)
 _OPENED = _Known(lambda kind: not _SCALAR[kind] and (issubclass(kind, _HOLDERS) or OWN_CLASS[kind]))
 """False for what needs no second look: numbers, and functions and classes, of which a module is full."""
