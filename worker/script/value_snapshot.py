@@ -84,7 +84,7 @@ def has_parameters(value: Any, depth: int = 4) -> bool:
 
 def is_lazy(kind: type) -> bool:
     """True for a library's table that makes its items when it is asked, as transformers' `MODEL_MAPPING` does."""
-    return issubclass(kind, dict) and isinstance(kind.items, types.FunctionType) and is_a_librarys(kind)
+    return issubclass(kind, dict) and isinstance(kind.keys, types.FunctionType) and is_a_librarys(kind)
 
 
 class State(dict[str, torch.Tensor]):
