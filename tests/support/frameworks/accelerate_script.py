@@ -227,6 +227,24 @@ def gathered_before_backward(then=lambda accelerator, model, tests: None):
     save(accelerator, model, shown=torch.tensor(shown))
 
 
+def one_comes_late():
+    """When the second worker comes to the evaluation, the first has computed all shares."""
+
+    def measure(accelerator, model, tests):
+        done = Path(folder, "evaluated")
+        while not accelerator.is_main_process and not done.exists():
+            time.sleep(0.05)
+        seen = 0
+        for batch in tests:
+            predictions = model(batch["image"]).argmax(-1)
+            predictions = accelerator.gather_for_metrics(predictions)
+            seen += len(predictions)
+        assert seen == 96, seen
+        done.touch()
+
+    gathered_before_backward(measure)
+
+
 def refused_divided():
     def measure(accelerator, model, tests):
         for batch in tests:

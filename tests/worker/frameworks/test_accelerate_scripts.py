@@ -127,3 +127,10 @@ def test_an_evaluation_that_is_cut_short_is_said_to_see_fewer_samples(place: Pla
     run = steered_jobs.start(place, "cut_short", epochs=1, workers=1, script=SCRIPT)
     assert run.wait() == 0, run.shown
     assert "an evaluation was left before its loader's end" in run.shown
+
+
+@pytest.mark.slow
+def test_a_worker_that_has_computed_no_share_of_an_evaluation_gathers_all_the_same(place: Place) -> None:
+    run = steered_jobs.start(place, "one_comes_late", epochs=1, workers=2, script=SCRIPT)
+    assert run.wait(120) == 0, run.shown
+    assert "Good for a log" not in run.shown

@@ -131,7 +131,7 @@ class SharedLoader(DataLoader[Any]):
         left, gathers = self.count(), self._reading.gathers
         try:
             for batch in super()._get_iterator():
-                self._read = self._reading.alone = True
+                self.evaluates()
                 left -= 1
                 yield self._place(batch)
         except GeneratorExit:
@@ -153,9 +153,12 @@ class SharedLoader(DataLoader[Any]):
         with untouched(Tracked()):  # the order is drawn once, which for a newcomer is in another evaluation
             return len(self._epochs.batches(0))
 
-    def seeded(self, numbers: Sequence[int], seed: int) -> Iterator[Any]:
-        """Read some batches of an evaluation, each under random numbers of its own; the script will see all."""
+    def evaluates(self) -> None:
+        """The script will see all batches, also if other workers have computed what it gathers of the first ones."""
         self._read = self._reading.alone = True
+
+    def seeded(self, numbers: Sequence[int], seed: int) -> Iterator[Any]:
+        """Read some batches of an evaluation, each under random numbers of its own."""
         options = self._options | {"collate_fn": _same}
         options["worker_init_fn"] = ProcessInit(os.getpid(), self, self.worker_init_fn)
         batches = _SeededBatches(self.dataset, self.collate_fn, self._epochs.batches(0), seed)

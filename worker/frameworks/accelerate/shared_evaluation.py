@@ -69,6 +69,7 @@ class SharedEvaluation(Unshared):
         seed, size = int(torch.randint(1 << 62, (), device="cpu")), self._driver.scope.size
         modules = [part for one in used if isinstance(one, torch.nn.Module) for part in one.modules()]
         digest = _digest(used, modules)
+        self.loader.evaluates()
         shares, given = self._shares(count - 1, seed, modules, digest), 0
         while shares and given < count - 1:
             seed_all(seed - given - 1)
