@@ -282,7 +282,7 @@ def test_one_node_saves_and_the_next_knows_what_it_knew(place: Place) -> None:
 
 def test_each_entry_of_the_page_names_a_test_that_exists() -> None:
     here = Path(__file__).parent
-    tests = {name for file in here.glob("test_*.py") for name in re.findall(r"def (test_\w+)", file.read_text())}
+    tests = {name for file in here.rglob("test_*.py") for name in re.findall(r"def (test_\w+)", file.read_text())}
     for name, kinds in {"served": SERVED, "goes_along": GOES_ALONG, "refused": REFUSED, "said": SAID}.items():
         tests |= {f"test_{name}[{kind}]" for kind in kinds if f"test_{name}" in tests}
     page = (here.parents[2] / "docs" / "torchrun.md").read_text()
