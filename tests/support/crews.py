@@ -278,6 +278,7 @@ def _work(context: str, folder: str, script: str, at: tuple[int, int] | None, op
     import torch
 
     import reknit
+    from reknit.worker.session import current_session
 
     torch.set_num_threads(1)
     # as workers have it: a script may have loader processes, and they are forks
@@ -300,6 +301,8 @@ def _work(context: str, folder: str, script: str, at: tuple[int, int] | None, op
         new.rename(here / f"{name}.{life}.result")
     except BaseException:
         (here / f"{name}.failed").write_text(traceback.format_exc())
+        if (session := current_session.current()) is not None and session.bus is not None:
+            session.bus.close(5.0)  # as a worker does: `worker.failed` may still be in the outbox
         raise
 
 

@@ -119,7 +119,8 @@ class _Sums:
             if total is None:
                 p.grad = None
             else:
-                p.grad = _narrow(total / ((self.taken or self.samples) / micro_batch), p).contiguous()
+                mean = _narrow(total / ((self.taken or self.samples) / micro_batch), p)
+                p.grad = torch.empty_like(p).copy_(mean)  # laid out as the parameter is, as autograd leaves it
         for i, (m, n) in enumerate(self.places):
             new = self.then[i]
             if self.changed[i]:
