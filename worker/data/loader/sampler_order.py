@@ -111,7 +111,8 @@ class SamplerOrder:
     def _batches(self, epoch: int) -> list[Batch]:
         mine = _copy(self._sampler)
         told = _epoch_of(mine) if self.follows and not self._counts_itself else None
-        number = epoch if told is None else told
+        # one that keeps another number than it is told (`seed + epoch`) would add that again in whoever comes later
+        number = told if told is not None and _epoch_of(_in_epoch(_copy(mine), told)) == told else epoch
         shared = _with_ranks(mine)
         if shared is None:
             return self._gone_through(_in_epoch(mine, number), epoch)
