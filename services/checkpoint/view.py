@@ -136,7 +136,7 @@ def see(view: View, event: Event, now: float, trace: str = "") -> View:  # noqa:
             return dataclasses.replace(view, terms=event.terms)
         case WorkerLeaving():
             return dataclasses.replace(view, leaving={**view.leaving, event.worker: event.incarnation})
-        case WorldChanged():
+        case WorldChanged(mode="ring"):
             return _world(view, event)
         case WorkerDying() | WorkerExited():
             return _ended(view, {event.worker} if view.members.get(event.worker) == event.incarnation else set())

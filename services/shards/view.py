@@ -74,7 +74,7 @@ def see(view: View, event: Event, seq: int, trace: str) -> View:  # noqa: PLR091
             return dataclasses.replace(view, speeds=node_speeds.said(view.speeds, event.node, speed))
         case WorkerRegistered():
             return _registered(view, event)
-        case WorldChanged():
+        case WorldChanged(mode="ring"):
             return _world(view if event.run == view.run else _run(view, event.run), event, trace)
         case WorkerCaughtUp():
             return _caught_up(view, event)

@@ -57,7 +57,7 @@ class Board:
         self._restored: list[tuple[int, int]] = []
         self._least = 0
         began, submitted = beginning(bus, context.job, context.run, check)
-        self.patience = submitted.stuck_after if submitted is not None else 0.0
+        self.patience = submitted.ring_stuck_after if submitted is not None else 0.0
         bus.follow(self._hear, job=context.job, areas=("evaluation", "checkpoint"), from_seq=began)
 
     @property

@@ -16,8 +16,8 @@ from reknit.core.errors import StateError, UsageError
 from reknit.core.events import WorkerLeasing
 from reknit.core.events.subjects import valid_name
 from reknit.core.leases.results import READ, results_of
-from reknit.core.settings.child_process_env import IN_GROUP, WORKER, WorkerContext, from_env
-from reknit.worker.process import packages_to_preload, sigterm
+from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
+from reknit.worker.process import mode, packages_to_preload, sigterm
 
 from . import current_session
 from .lease_loop import LeasedShards, raise_if_failed
@@ -94,8 +94,7 @@ class Lease:
             UsageError: another worker has opened a lease of this name with another source.
             StateError: a result cannot travel.
         """
-        if os.environ.get(IN_GROUP):
-            raise UsageError("with --restart there are no leases", hint="start this script without --restart")
+        mode.select_ring("called reknit.lease()")
         if not os.environ.get(WORKER):
             return self._all_here()
         return self._shared(from_env(WORKER, WorkerContext))

@@ -74,22 +74,9 @@ def main(order: Order, stdout: Connection, stderr: Connection) -> NoReturn:
     process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
     _be_the_main_process()
     _take_threads(order.threads)
-    if context.restart:
-        seat = importlib.import_module("reknit.worker.group_restart.persistent_worker")
-        _leave_as(seat.sit(context, lambda: _leave(_run(order, group=True))))
     _take_chance(context)
     code = _run(order)
     _leave(code)
-
-
-def _leave_as(code: int) -> NoReturn:
-    """End as another process has, also if that was by a signal."""
-    sys.stdout.flush()
-    sys.stderr.flush()
-    if code < 0:
-        signal.signal(-code, signal.SIG_DFL) if -code not in (signal.SIGKILL, signal.SIGSTOP) else None
-        os.kill(os.getpid(), -code)
-    os._exit(code & 0xFF)
 
 
 def report_failure(error: BaseException) -> None:
@@ -116,25 +103,15 @@ def _flush(current: current_session.Live) -> None:
         current.bus.close(_REPORT_SECONDS)
 
 
-def _run(order: Order, *, group: bool = False) -> int:
-    """Run the script as `__main__` and return its exit status, as the interpreter would.
-
-    Args:
-        order: what to run.
-        group: it is one of a group of torch.distributed's own, and nothing of it is led through the ring.
-    """
+def _run(order: Order) -> int:
+    """Run the script as `__main__` and return its exit status, as the interpreter would."""
     sys.argv = [order.script, *order.args]
     try:
         sys.path.insert(0, str(Path.cwd() if order.module else Path(order.script).resolve().parent))
         _take_sources()
         packages_to_preload.begin()
-        if group:
-            del os.environ[WORKER]  # it is no worker of a ring
-            _as_typed(order)
-            return 0
-        if _led(order):
-            return 0
-        importlib.import_module("reknit.worker.frameworks.unchanged_script").serve(order.script, order.module)
+        if from_env(WORKER, WorkerContext).ring:
+            importlib.import_module("reknit.worker.frameworks.substitution").install()
         packages_to_preload.served()
         _as_typed(order)
     except SystemExit as error:
@@ -145,20 +122,10 @@ def _run(order: Order, *, group: bool = False) -> int:
         error.with_traceback(_users_frames(error.__traceback__))
         sys.excepthook(type(error), error, error.__traceback__)
         sys.stderr.flush()
-        if is_the_scripts(error) and not group:
+        if is_the_scripts(error):
             _try_to_report(error)
         return 1
     return 0
-
-
-def _led(order: Order) -> bool:
-    """Run a script that people start with torchrun, `accelerate launch` or horovodrun; False if it is none."""
-    # by name: the agent, which knows this file, must not load torch
-    if importlib.import_module("reknit.worker.torchrun_script.recognise").is_for_torchrun(order.script, order.module):
-        importlib.import_module("reknit.worker.torchrun_script.run_script").run(order.script, module=order.module)
-        return True
-    rooms = (f"reknit.worker.frameworks.{name}.unchanged_script" for name in ("accelerate", "horovod"))
-    return any(importlib.import_module(room).serve(order.script, order.module) for room in rooms)
 
 
 def _as_typed(order: Order) -> None:

@@ -14,13 +14,13 @@ from typing import Any, Self
 import torch
 
 from reknit.core.errors import NotFinite, StateError, UsageError
-from reknit.core.settings.child_process_env import IN_GROUP, WORKER, WorkerContext, from_env
+from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.data.batches import Collate
 from reknit.worker.data.choose_batches import batches_of
 from reknit.worker.data.evaluation_dataset import evaluated
 from reknit.worker.gradient.multi_round_steps import Accumulation, LrRule
 from reknit.worker.gradient.rounds_per_step import GradientNoise
-from reknit.worker.process import sigterm
+from reknit.worker.process import mode, sigterm
 from reknit.worker.process.failure import Interrupted, is_the_scripts
 from reknit.worker.training_loop.step_api import Step
 
@@ -334,11 +334,7 @@ def join() -> Ring:
     """
     if not isinstance(current_session.current(), LeaseSession | None):
         raise StateError("this process has joined already", hint="one reknit.join() at a time in a process")
-    if os.environ.get(IN_GROUP):
-        raise UsageError(
-            "with --restart scripts are a group of their own, and there is no ring to join",
-            hint="start this script without --restart",
-        )
+    mode.select_ring("called reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     if current_session.trained() and (context is not None or _is_a_script()):
         raise UsageError("reknit.join was called again after a training that is over", hint=ONE_TRAINING)

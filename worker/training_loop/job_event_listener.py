@@ -50,7 +50,7 @@ class Hearing:
         """An event of the job."""
         event, engine, shared = received.event, self._engine, self._shared
         match event:
-            case WorldChanged():
+            case WorldChanged(mode="ring"):
                 if event.status == "running":
                     # the dead one that we replace has our name: we are not the lead because it was
                     there = (

@@ -109,7 +109,7 @@ def _is_well(record: Record, sight: Sight, member: Member, now: float) -> bool:
     if phi_of(sight, member.worker, now) > 0.0:
         return False
     working = sight.working.get(member.worker)
-    return working is None or record.spec is None or now - working[2] <= record.spec.stuck_after
+    return working is None or record.spec is None or now - working[2] <= record.spec.ring_stuck_after
 
 
 def _about(record: Record, sight: Sight, member: Member, queue: Queue, now: float) -> tuple[Evidence, ...]:
@@ -205,7 +205,7 @@ def _progress(record: Record, sight: Sight, member: Member, queue: Queue, now: f
     if not queue.waiting or record.spec is None:
         return None
     working = sight.working.get(member.worker)
-    limit = record.spec.stuck_after
+    limit = record.spec.ring_stuck_after
     if working is not None and working[0] == member.incarnation and now - working[2] > limit:
         # who is between two steps, or evaluates, holds up the next step
         waiting = [p for p in queue.waiting if p.worker != member.worker]

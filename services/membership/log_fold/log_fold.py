@@ -100,6 +100,7 @@ def _submitted(record: Record, event: JobSubmitted) -> Record:
     # Members of an earlier run are forgotten; the generation goes on, it is the fencing token of all runs.
     return Record(
         spec=event,
+        mode=event.mode,
         generation=record.generation,
         world_seq=record.world_seq,
         targets_seq=record.targets_seq,

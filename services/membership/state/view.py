@@ -21,6 +21,7 @@ from reknit.core.events import (
     JobSubmitted,
     ListedHost,
     Member,
+    Mode,
     RingBroken,
     Terms,
     WorkerPulse,
@@ -141,6 +142,7 @@ class Record:
     """
 
     spec: JobSubmitted | None = None
+    mode: Mode = "ring"
     over: JobFinished | None = None
     terms: Terms | None = None  # of the first worker that was let in; all others are compared with it
     content: Content = dataclasses.field(default_factory=Content)

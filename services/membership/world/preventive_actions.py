@@ -47,7 +47,7 @@ def replaced(record: Record, worker: str) -> Record:
 
 def due(record: Record, now: float) -> DrainAsked | JobScaled | None:
     """Return what is to be done now about what is foreseen; `now` by the broker's clock."""
-    if record.spec is None or record.spec.restart or not record.foreseen:
+    if record.spec is None or record.mode != "ring" or not record.foreseen:
         return None
     under_way = any(life not in record.endings for life in record.replacing.items())
     if not _is_calm(record) or now - record.helped_at < (PATIENCE if under_way else REST):

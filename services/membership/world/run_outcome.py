@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Sequence
 
-from reknit.core.events import JobFinished, JobSubmitted, Member
+from reknit.core.events import JobFinished, Member
 from reknit.services.membership.detection.signs_of_life import node_is_gone
 from reknit.services.membership.state.damping import FROM_OUTSIDE
 from reknit.services.membership.state.view import Failure, Record, Sight
@@ -18,9 +18,7 @@ from reknit.services.membership.state.view import Failure, Record, Sight
 RETRIES = 3  # restarts after failures of the same kind without progress
 NEAR = 10  # committed steps within which failures at one step count as the same poison
 FAR = 1000  # the same where workers disagree: that may take a while
-SOON = 300.0  # seconds within which the same failure of a group that is started again counts as one that stays
 AT_ONCE = 5.0  # seconds after which a run that was stopped at once ends even if not every process was reported gone
-DEFAULT_RESTARTS = JobSubmitted(run="", script="").max_restarts
 _REFUSAL = "reknit.core.errors.UsageError: "
 _FOLLOW_UPS = frozenset(
     {
@@ -60,8 +58,6 @@ def failure_of(record: Record, alive: Collection[Member]) -> JobFinished | None:
     if not record.failures or record.completed():
         return None
     rules = [_before_the_first_step, _refused, _again_and_again, _poison, _disagreement, _budget]
-    if record.spec is not None and record.spec.restart:  # no step of it is ever committed, as far as we know
-        rules = [_before_the_first_step, _again_at_once, _budget]
     ours = dataclasses.replace(record, failures=tuple(f for f in record.failures if not f.leased))
     for rule in rules if alive else [*rules, _given_up]:
         seen = record if rule in (_budget, _given_up) else ours
@@ -101,17 +97,6 @@ def _again_and_again(record: Record) -> tuple[Sequence[Failure], str]:
         return (), ""
     when = "" if record.terms is None else ", before the first step was committed"
     return burst, f"the same after each of {RETRIES} restarts{when}"
-
-
-def _again_at_once(record: Record) -> tuple[Sequence[Failure], str]:
-    """A group that is started again fails as it did, on whatever worker; who allows fewer restarts has said it."""
-    last = record.failures[-1]
-    if last.text in FROM_OUTSIDE or (record.spec is not None and record.spec.max_restarts < DEFAULT_RESTARTS):
-        return (), ""
-    burst = [f for f in record.failures if f.text == last.text and last.at - f.at <= SOON]
-    if len(burst) <= RETRIES:
-        return (), ""
-    return burst, f"the same after each of {RETRIES} restarts"
 
 
 def _poison(record: Record) -> tuple[Sequence[Failure], str]:
@@ -182,8 +167,6 @@ def _completed(record: Record) -> JobFinished:
     step = max(e.step for e in done)
     differ = f"; their final states differ: {', '.join(hashes)}" if len(hashes) > 1 else ""
     reason = f"{len(done)} worker{'s' if len(done) > 1 else ''} finished at step {step}{differ}"
-    if record.spec is not None and record.spec.restart:
-        reason = "the script ended on all workers"
     return _finished(record, "completed", reason, state_hash=hashes[0] if hashes else "")
 
 

@@ -42,7 +42,7 @@ def mode_of(view: View) -> str:
     spec = view.status.spec
     if spec is None:
         return "observe"
-    return "suggest" if spec.restart and spec.foresee == "act" else spec.foresee
+    return "suggest" if view.status.mode != "ring" and spec.foresee == "act" else spec.foresee
 
 
 def can_spare(view: View, node: str) -> bool:

@@ -32,8 +32,8 @@ function checkpoints() {
 }
 
 function ledger() {
-  const { progress: { committed = 0, computed_again: again = 0 } = {}, compared = 0, restart } = job;
-  if (restart) return say($("ledger"), "With --restart the steps are the script's own: there is no ledger.");
+  const { progress: { committed = 0, computed_again: again = 0 } = {}, compared = 0, mode } = job;
+  if (mode !== "ring") return say($("ledger"), "Restart mode does not track steps or samples, so there is no ledger.");
   const audited = compared ? `, ${count(compared, "slot")} computed twice and found equal` : "";
   say($("ledger"), committed ? `The ledger has ${count(committed, "step")}: ${count(again, "slot")} computed again after deaths${audited}. Proof: reknit ledger verify` : "");
 }

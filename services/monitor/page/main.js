@@ -24,10 +24,10 @@ function jobs() {
 }
 
 function figures() {
-  const { progress = {}, world = {}, live, restart } = job, { committed = 0, steps, epochs } = progress;
+  const { progress = {}, world = {}, live, mode } = job, { committed = 0, steps, epochs } = progress;
   const leases = Object.values(job.leases ?? {}), sum = part => leases.reduce((all, lease) => all + lease[part], 0);
   const of = (value, whole) => [value, whole ? `of ${whole}` : ""];
-  const shown = restart ? [["restarts", number(world.restarts)]] : [
+  const shown = mode !== "ring" ? [["restarts", number(world.restarts)]] : [
     ...leases.map(lease => [`shards: ${lease.lease}`, number(lease.done), `of ${number(lease.shards)}` +
       (lease.set_aside ? `, ${number(lease.set_aside)} set aside` : "")]),
     ["step", ...(leases.length && !steps ? [""] : of(number(committed), number(steps || undefined)))],

@@ -30,8 +30,8 @@ def waited_for(view: View, now: float) -> Iterable[Finding] | None:
     """A worker is in its own code for too long while others wait for it in the ring; or nobody commits anything."""
     if view.status.finished is not None or view.status.world is None or view.status.world.status != "running":
         return ()
-    if view.status.spec is not None and view.status.spec.restart:
-        return ()  # its steps are the script's own business
+    if view.status.mode != "ring":
+        return ()  # Restart mode has no steps to watch. See the rule `rank-hung`.
     if view.deaf(now) or view.since_listening(now) < STUCK_AFTER / 12:
         return None
     limit = _limit(view)
@@ -99,7 +99,7 @@ def _nobody_moves(view: View, now: float, limit: float, *, between_steps: bool) 
 
 
 def _limit(view: View) -> float:
-    return view.status.spec.stuck_after if view.status.spec is not None else STUCK_AFTER
+    return view.status.spec.ring_stuck_after if view.status.spec is not None else STUCK_AFTER
 
 
 RULES = (

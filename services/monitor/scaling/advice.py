@@ -71,7 +71,7 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
 def goal_of(view: View) -> Goal | None:
     """Return what the number of workers follows; None: nothing, or the job is a group that starts again each time."""
     spec = view.status.spec
-    return parse(spec.autoscale) if spec is not None and spec.autoscale and not spec.restart else None
+    return parse(spec.autoscale) if spec is not None and spec.autoscale and view.status.mode == "ring" else None
 
 
 def bounds_of(view: View, goal: Goal) -> Bounds:

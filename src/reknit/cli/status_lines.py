@@ -41,8 +41,8 @@ def about(told: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _progress(told: dict[str, Any], progress: dict[str, Any]) -> list[str]:
-    if told["restart"]:
-        return ["not known: with --restart they are the script's own"]
+    if told["mode"] != "ring":
+        return ["not tracked in restart mode"]
     said = [f"{progress['committed']}" + (f" of {progress['steps']}" if progress["steps"] else "")]
     if progress["loss"] is not None:
         said.append(f"loss {progress['loss']:.4g}")

@@ -58,7 +58,7 @@ class Bandwidth:
         match event:
             case AgentJoined(run=self._context.run) if event.probe and event.host != self._context.host:
                 self._due[event.node] = event.probe
-            case WorldChanged(run=self._context.run):
+            case WorldChanged(mode="ring", run=self._context.run):
                 self._quiet = event.status != "paused"
 
     def measure(self, nodes: Iterable[str]) -> None:

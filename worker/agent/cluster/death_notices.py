@@ -35,7 +35,7 @@ class DeathNotices:
 
     def forked(self, worker: str, pid: int, line: Lifeline | None) -> None:
         """A process was started; without a lifeline nobody will know which ring it was in, and nothing is told."""
-        if line is not None and not self._context.restart:
+        if line is not None:
             self._living[pid] = worker, line
 
     def reaped(self, pid: int, code: int) -> None:

@@ -40,5 +40,5 @@ def order_of(
         mine.module,
         threads,
         line,
-        behind=action.behind and not mine.restart,  # it could not fork once that has begun a thread
+        behind=action.behind,
     )

@@ -66,7 +66,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
             continue
         if isinstance(decision, Join):
             if order.secured:
-                check_encryptable(order.here, restart=decision.spec.restart, transport=decision.spec.transport)
+                check_encryptable(order.here, transport=decision.spec.transport)
             warning = await asyncio.to_thread(saving_here, decision.spec, order.job)
             told = await asyncio.to_thread(going_on, decision.spec, order.job) if decision.interrupted else ""
             told += await _workers(bus, order.job, decision.scale, life.scaled) if told else ""

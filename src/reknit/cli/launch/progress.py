@@ -54,7 +54,7 @@ def live_line(status: Status, *, moves: bool = True) -> str:
         return _starting(status)
     if not world.members and not status.committed:
         return f"waiting for {world.awaiting or 'workers'}{_advice(status)}"
-    if status.spec is not None and status.spec.restart:
+    if status.mode != "ring":
         return _group(status)
     ahead = max((w.pulse for w in status.members if w.pulse), key=lambda p: p.committed, default=None)
     committed = max(status.committed, ahead.committed if ahead else 0)

@@ -47,6 +47,7 @@ class Order:
     secret: str
     module: bool  # True: the script is a module's name
     secured: bool = False
+    ring: bool = False  # `--ring` was given.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,21 +86,16 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
             "without a name each run is a job of its own, so there is nothing to resume",
             hint="name the job that has the checkpoints: --job NAME (`reknit status --all` lists those known here)",
         )
-    if saves.init_from and (wanted.restart or saves.resume or saves.resume_run):
+    if saves.init_from and (saves.resume or saves.resume_run):
         raise UsageError(
-            "--init-from begins a new run with other weights: it does not go with --resume, nor with --restart",
-            hint="with --restart load them in the script; with --resume the run's own go on",
+            "--init-from begins a new run with other weights: it does not go with --resume",
+            hint="with --resume the run's own go on",
         )
     weights = saves.init_from
     if weights and not is_address(weights):
         weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - without `..`
     if weights and not folder.run_file.exists():  # else it may go on from a checkpoint, and the file be gone
         weight_files(weights)
-    if wanted.restart and wanted.seed >= 0:
-        raise UsageError(
-            "--seed does not go with --restart: there each process draws for itself, as under torchrun",
-            hint="seed in the script: torch.manual_seed(…)",
-        )
     secret = _secret(settings, folder, key)
     nproc = usable_cores() if wanted.nproc_per_node == AUTO else wanted.nproc_per_node
     where = str(folder_at(saves.checkpoint_dir or str(folder.checkpoints)))
@@ -123,7 +119,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         checkpoint_overhead=saves.checkpoint_overhead,
         checkpoint_keep=saves.keep,
         keep_best=saves.keep_best,
-        restart=wanted.restart,
+        mode="ring",
         max_restarts=wanted.max_restarts,
         stuck_after=wanted.stuck_after,
         last_call=wanted.last_call,
@@ -150,6 +146,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
         secured=key is not None,
+        ring=wanted.ring,
         module=bool(script.module),
     )
 
@@ -168,15 +165,15 @@ def key_for(settings: Settings, home: Home, at: PlaneAt, job: str) -> Key | None
         raise Unauthorized(f"the key {key.name!r} is a reader's: it may only look", hint=hint)
     if warning := key.check(job):
         output.warn(warning)
-    check_encryptable(settings.node, restart=settings.job.restart, transport=settings.job.transport)
+    check_encryptable(settings.node, transport=settings.job.transport)
     return key
 
 
-def check_encryptable(node: NodeSettings, *, restart: bool, transport: str) -> None:
+def check_encryptable(node: NodeSettings, *, transport: str) -> None:
     """Refuse a secured run that would leave ports open, unless that is wanted."""
-    if node.encrypt_links and (restart or transport != "tcp"):
+    if node.encrypt_links and transport != "tcp":
         raise UsageError(
-            f"with {'--restart' if restart else f'--transport {transport}'} torch makes connections of its own, "
+            f"with --transport {transport} torch makes connections of its own, "
             "which ask for no key and are not encrypted",
             hint="where you trust the network and the machines' users, say so: --no-encrypt-links",
         )

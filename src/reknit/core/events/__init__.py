@@ -27,7 +27,7 @@ from .checkpoint import (
     CheckpointWritten,
 )
 from .evaluation import CollectivesGiven, EvaluationDiffers, EvaluationFinished, EvaluationPart
-from .heartbeats import NodePulse, WorkerPulse
+from .heartbeats import NodePulse, Stall, WorkerPulse
 from .job import (
     ChaosAsked,
     DrainAsked,
@@ -38,6 +38,7 @@ from .job import (
     JobScaled,
     JobStopAsked,
     JobSubmitted,
+    ModeSelected,
 )
 from .lease import (
     FailedShard,
@@ -50,7 +51,7 @@ from .lease import (
     Spans,
     Taken,
 )
-from .node import AgentJoined, AgentLeft, NodeHeld
+from .node import AgentJoined, AgentLeft, NodeHeld, NodeReady
 from .parts import (
     Content,
     Event,
@@ -59,10 +60,12 @@ from .parts import (
     GivenByRank,
     ListedHost,
     Member,
+    Mode,
     Numbers,
     Part,
     Pulse,
     Range,
+    RankError,
     Scores,
     SlotNotFinite,
     Terms,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Pulse
+from .parts import Part, Pulse
 
 INTERVAL = 0.25  # seconds between two heartbeats
 
@@ -19,6 +19,15 @@ def one_in(members: int) -> int:
     if members == 0 or members > 500:
         return 4
     return 1 if members <= 250 else 2
+
+
+class Stall(Part, frozen=True):
+    """The state of a rank that has not started or completed a collective for some time (restart mode)."""
+
+    seconds: float  # Time since the last collective started or completed.
+    collective: str = ""  # The collective that the rank waits in, such as "all_reduce #12 in group 0"; empty if none.
+    shapes: str = ""  # Input shapes of that collective.
+    stack: str = ""  # Python stack of the main thread.
 
 
 class WorkerPulse(Pulse, frozen=True, tag="worker"):
@@ -45,6 +54,7 @@ class WorkerPulse(Pulse, frozen=True, tag="worker"):
     rss: int = 0
     current: bool = False  # false while learning
     cpu_seconds: float = 0.0  # processor time of the process since it began
+    stall: Stall | None = None
 
 
 class NodePulse(Pulse, frozen=True, tag="node"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event, ListedHost
+from .parts import Event, ListedHost, Mode
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
@@ -27,10 +27,11 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_overhead: float = 0.0  # part of the training's time that checkpoints may cost; 0: not asked for
     checkpoint_keep: int = 3
     keep_best: str = ""  # a metric whose best checkpoint is kept too, as `core.checkpoint.keep_best` reads it
-    restart: bool = False
-    """The scripts are a group of their own, started again as a whole when it changes; reknit sees no steps of it."""
+    mode: Mode = "ring"  # The mode at submission. If it is undecided, `job.mode` follows.
     max_restarts: int = 100  # job-wide budget of worker restarts after failures
-    stuck_after: float = 120.0  # seconds on one step, while others wait, until a worker counts as stuck
+    stop_on_repeat: bool = True  # Restart mode: fail the run when two attempts in a row fail in the same way.
+    stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
+    hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
     last_call: float = 3.0  # seconds to wait for more workers once the minimum is there
     resume: bool = False  # begin from the newest checkpoint of the line of `resume_run`
     resume_run: str = ""  # the earlier run that it goes on from; empty: that of the job's newest checkpoint
@@ -47,6 +48,20 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     """Figures of the gossip between agents; off where there is one node at most."""
     foresee: Literal["observe", "suggest", "act"] = "suggest"  # what follows from a failure that is foreseen
     autoscale: str = ""  # what the number of workers follows, as `core.settings.scaling_goal` writes it
+
+    @property
+    def ring_stuck_after(self) -> float:
+        """``stuck_after`` for ring mode, which always has a limit."""
+        return self.stuck_after or 120.0
+
+
+class ModeSelected(Event, frozen=True, tag="job.mode"):
+    """A worker's script selected a mode. The first such event of a run decides; a different one fails the run."""
+
+    run: str
+    mode: Literal["restart", "ring"]
+    worker: str
+    reason: str  # What the script did, such as "called reknit.join()".
 
 
 class HostsListed(Event, frozen=True, tag="job.hosts"):

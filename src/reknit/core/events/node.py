@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event
+from .parts import Event, Member
 
 
 class AgentJoined(Event, frozen=True, tag="node.joined"):
@@ -23,6 +23,15 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     room: int = 0  # workers that its processors, or accelerators, are enough for; 0: not told
     again: int = 0  # the same agent has said it before, at this sequence of a log that was lost since; 0: it is new
     probe: str = ""  # `host:port` at which others measure the bandwidth from it; empty: nowhere
+
+
+class NodeReady(Event, frozen=True, tag="node.ready"):
+    """A node runs no ranks, and has one idle process for each rank that it can start (restart mode)."""
+
+    node: str
+    run: str
+    members: tuple[Member, ...]  # In order of local rank. Each address is a port reserved for that process.
+    node_rank: int = -1  # The value of `--node-rank`, or -1 if it was not given.
 
 
 class AgentLeft(Event, frozen=True, tag="node.left"):

@@ -11,6 +11,10 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", omit_de
     """Base of all durable events; the tag is `<area>.<what>` and so the tail of the subject."""
 
 
+Mode: TypeAlias = Literal["undecided", "restart", "ring"]
+"""How a run recovers from failures. An undecided run is supervised like one in restart mode."""
+
+
 class Pulse(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
     """Base of heartbeats: core NATS, never stored."""
 
@@ -67,6 +71,15 @@ class Member(Part, frozen=True):
     address: str  # `host:port` of the worker's ring listener
     role: Literal["active", "spare"] = "active"
     """active: may hold slots; spare: current state, no slots. Whether a member still *learns* is its own business."""
+
+
+class RankError(Part, frozen=True):
+    """An uncaught exception in a rank (restart mode)."""
+
+    summary: str  # The exception's type and the first line of its message.
+    traceback: str
+    origin: str  # The exception's type and the file and line that raised it. Identifies a repeated failure.
+    communication: bool = False  # Raised by torch.distributed, so probably caused by another rank's failure.
 
 
 class Range(Part, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event, Terms
+from .parts import Event, RankError, Terms
 
 
 class WorkerStarted(Event, frozen=True, tag="worker.started"):
@@ -60,6 +60,7 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     last_step: int = -1
     expected: bool = False  # true after a finish, drain or stop
     log: str = ""  # path of the worker's log on its node
+    error: RankError | None = None  # Restart mode: the exception that the rank raised before it was asked to stop.
 
 
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):
@@ -72,6 +73,9 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     step: int = -1
     slot: int = -1
     samples: tuple[int, ...] = ()
+    rank: int = -1
+    """Restart mode: the rank whose failure ended the attempt. Membership publishes one such event per attempt."""
+    signature: str = ""  # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):

@@ -28,6 +28,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     boundary. False: the links of the world before are dead or in doubt."""
     apart: tuple[str, ...] = ()
     """Those of `removed` that live and were put out because no ring with them could be linked."""
+    mode: Literal["restart", "ring"] = "ring"
+    """In restart mode, a running world starts an attempt with `members` in rank order, and a paused world stops it."""
 
 
 class TargetsSet(Event, frozen=True, tag="world.targets"):

@@ -87,7 +87,7 @@ def see(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 
             return _lapse(known, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T")
         case AgentLeft() | AgentJoined(again=0):
             return _lapse(known, lambda holder: known.nodes.get(holder[0]) == event.node, lapsed=True)
-        case WorldChanged() if event.removed:
+        case WorldChanged(mode="ring") if event.removed:
             return _lapse(known, lambda holder: holder[0] in event.removed, lapsed=True)
     return known
 

@@ -139,7 +139,7 @@ class Line:
         self.rollbacks = self.lost_steps = self.computed_again = self.duplicates = self.compared = 0
         self.before = 0  # steps that were in the state which the script itself brought along
         self.inherited: Inherited | None = None
-        self.restart = False  # `--restart`: the script goes through its samples by itself
+        self.restart = False  # True in restart mode, which does not track samples.
         self.begun = False  # there is, or was, a step on it
         self._stepped = False  # this run itself has committed a step
         self.problems: list[str] = []

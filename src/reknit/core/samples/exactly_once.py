@@ -28,6 +28,7 @@ from reknit.core.events import (
     JobFinished,
     JobSubmitted,
     Logged,
+    ModeSelected,
     OrderDrawn,
     StepsCommitted,
     Terms,
@@ -76,11 +77,13 @@ class Ledger:
         """Take in the next event of the log; events of other areas change nothing."""
         match event:
             case JobSubmitted(run=run):
-                self._of(run).restart = event.restart
+                self._of(run).restart = event.mode != "ring"
+            case ModeSelected(run=run, mode="ring"):
+                self._of(run).restart = False
             case WorkerRegistered():
                 self._terms[event.worker, event.incarnation] = event.terms
                 self._adopt(self._of(event.run), event.terms)
-            case WorldChanged(run=run, status="running", members=members):
+            case WorldChanged(mode="ring", run=run, status="running", members=members):
                 self._adopt_from_world(self._of(run), [(m.worker, m.incarnation) for m in members])
             case StepsCommitted():
                 self._of(event.run).commit(event, seq)

@@ -7,19 +7,19 @@ worker. Nothing of it is ever added to the user's command line.
 from __future__ import annotations
 
 import os
+import signal
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
 from reknit.core.errors import UsageError
+from reknit.core.events import Mode
 from reknit.core.non_utf8_text import from_json, to_json
 
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
 WORKER = "REKNIT_WORKER"
-IN_GROUP = "REKNIT_IN_GROUP"
-"""Set for the processes of a script that is run with `--restart`."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,7 +75,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     transport: str = "tcp"  # how gradients travel: tcp or nccl; the same in all workers of a run
     verify_weights: bool = False
     """Compare the weights with all other workers' in every step; all workers of a run do, or none."""
-    restart: bool = False  # all scripts are started again when one of them ends: nobody joins the ring
+    mode: Mode = "ring"  # The mode at submission.
+    ring: bool = False  # `--ring` was given: substitute the ring Trainers, and fail if nothing joins the ring.
     max_restarts: int = 0  # of failed workers, in the whole job
     last_call: float = 3.0  # seconds to wait for more workers once the minimum is there
     chaos: bool = False  # workers obey `job.chaos`
@@ -87,6 +88,30 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
 def of_run(*known: object) -> dict[str, Any]:
     """What of `RunContext` stands in a submission, in settings or in another context, under the same names."""
     return {name: getattr(one, name) for one in known for name in RunContext.__struct_fields__ if hasattr(one, name)}
+
+
+class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """How one node starts its ranks in restart mode. Fields named after a torchrun flag have that flag's meaning."""
+
+    run_id: str = "none"  # The value of `--rdzv-id`, passed on as TORCHELASTIC_RUN_ID.
+    role: str = "default"
+    node_rank: int = -1  # -1 if not given.
+    master_port: int = 0  # Port for the store of rank 0; 0 selects a free port for each attempt.
+    no_python: bool = False
+    virtual_local_rank: bool = False
+    log_dir: str = ""  # Empty selects a directory next to the worker logs.
+    redirects: dict[int, int] = {}
+    """Local rank -> bit mask of streams (1 is stdout, 2 is stderr). The key -1 applies to all ranks."""
+    tee: dict[int, int] = {}  # Same format as `redirects`.
+    local_ranks_filter: tuple[int, ...] = ()
+    duplicate_stdout_filters: tuple[str, ...] = ()
+    duplicate_stderr_filters: tuple[str, ...] = ()
+    stop_signals: tuple[int, ...] = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+    """The value of `--signals-to-handle`. The agent forwards these signals to the ranks and then leaves the job."""
+    tf_config: bool = False  # Set TF_CONFIG for TensorFlow.
+    allow_remote_ranks: bool = True  # False in a secured cluster without `--trust-network`.
+    console: tuple[int, ...] = ()
+    """The launcher's stdin, stdout and stderr as file descriptors of the agent. Empty selects the agent's own."""
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):
@@ -106,6 +131,8 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     identity: str = ""  # what the platform calls the run
     labels: dict[str, str] = {}  # what the node says of itself
     gossip: str = "off"  # figures of the gossip between agents: train, fast, or off
+    spares: int = 0  # How many of the `nproc` workers are spares. Only ring mode starts them.
+    ranks: RankOptions = RankOptions()
 
 
 class WorkerContext(RunContext, frozen=True, kw_only=True):

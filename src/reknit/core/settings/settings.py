@@ -84,10 +84,10 @@ class JobSettings:
         kinds.whole(0),
         "Hot spares: workers above the maximum that stand ready without slots; more nodes bring them, or the only one.",
     )
-    restart: bool = _setting(
+    ring: bool = _setting(
         False,
         kinds.yes_or_no,
-        "Start all scripts again when one ends or comes, as torchrun does, only sooner: for what the ring can't train.",
+        "Start in ring mode, and replace the Trainer classes of transformers and Lightning with the ring Trainers.",
     )
     max_restarts: int = _setting(
         100, kinds.whole(0), "Restarts of failed workers that the whole job may use up.", also=("PET_MAX_RESTARTS",)

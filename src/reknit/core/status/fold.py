@@ -131,6 +131,7 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         status.job,
         run=event.run,
         spec=event,
+        mode=event.mode,
         changed=now,
         nodes={
             name: Node(name, node.host, labels=node.labels, room=node.room, seen=node.seen, arrival=node.arrival)

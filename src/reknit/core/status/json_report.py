@@ -30,7 +30,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "job": status.job,
         "run": status.run,
         "script": spec.script if spec else "",
-        "restart": spec.restart if spec else False,
+        "mode": status.mode,
         "state": status.state,
         "outcome": end.outcome if end else "",
         "reason": _reason(status),

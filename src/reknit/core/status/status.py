@@ -20,6 +20,7 @@ from reknit.core.events import (
     JobFinished,
     JobSubmitted,
     ListedHost,
+    Mode,
     NodeHeld,
     NodePulse,
     ShardsPlanned,
@@ -121,6 +122,7 @@ class Status:
     job: str
     run: str = ""
     spec: JobSubmitted | None = None
+    mode: Mode = "ring"
     terms: Terms | None = None
     world: WorldChanged | None = None
     changed: float = 0.0  # monotonic seconds of the newest world

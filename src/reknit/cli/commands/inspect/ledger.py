@@ -83,8 +83,8 @@ def _line(settings: Settings) -> Line | None:
     line = look_at(settings, read)
     if line is not None and line.restart:
         raise UsageError(
-            "nothing is known of the samples of this run: with --restart the script goes through them by itself",
-            hint="a run without --restart has a ledger",
+            "this run has no ledger, because restart mode does not track samples",
+            hint="only runs in ring mode have a ledger",
         )
     return line
 
