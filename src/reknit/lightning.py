@@ -1,11 +1,19 @@
-"""`from reknit.lightning import Trainer`: Lightning's own, in a ring. See docs/lightning.md."""
+"""Ring mode version of the Lightning Trainer. Importing this module selects ring mode. See docs/lightning.md."""
+
+# ruff: noqa: E402 - Ring mode must be selected before the library reads torchrun's environment variables.
 
 from __future__ import annotations
 
-from reknit.worker.frameworks.lightning.trainer import RingTrainer as Trainer
+from reknit.worker.frameworks import substitution
+from reknit.worker.process import mode
 
-from .worker.frameworks.lightning import unsupported_options
+mode.select_ring("imported reknit.lightning")
+substitution.reject_plain_trainers()
+
+from reknit.worker.frameworks.lightning import strategy, unsupported_options
+from reknit.worker.frameworks.lightning.trainer import RingTrainer as Trainer
 
 __all__ = ["Trainer"]
 
 unsupported_options.check_version()
+strategy.reset_cached_ranks()

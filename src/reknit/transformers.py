@@ -1,12 +1,22 @@
-"""`from reknit.transformers import Trainer`: transformers' own, in a ring. See docs/transformers.md."""
+"""Ring mode versions of the transformers Trainers. Importing this module selects ring mode.
+
+See docs/transformers.md.
+"""
+
+# ruff: noqa: E402 - Ring mode must be selected before the library reads torchrun's environment variables.
 
 from __future__ import annotations
 
+from reknit.worker.frameworks import substitution
+from reknit.worker.process import mode
+
+mode.select_ring("imported reknit.transformers")
+substitution.reject_plain_trainers()
+
 import transformers
 
+from reknit.worker.frameworks.transformers import unsupported_options
 from reknit.worker.frameworks.transformers.trainer import RingTraining
-
-from .worker.frameworks.transformers import unsupported_options
 
 __all__ = ["RingTraining", "Seq2SeqTrainer", "Trainer"]
 
@@ -15,8 +25,8 @@ unsupported_options.check_version()
 
 
 class Trainer(RingTraining):
-    """As `transformers.Trainer`."""
+    """A `transformers.Trainer` that trains in ring mode."""
 
 
 class Seq2SeqTrainer(RingTraining, transformers.Seq2SeqTrainer):  # type: ignore[misc]
-    """As `transformers.Seq2SeqTrainer`."""
+    """A `transformers.Seq2SeqTrainer` that trains in ring mode."""

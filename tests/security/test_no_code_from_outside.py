@@ -5,7 +5,6 @@ import pickle
 import re
 import sys
 import zlib
-from argparse import Namespace
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ from reknit.formats.find_weight_files import weight_files
 from reknit.formats.read_weights import read_weights
 from reknit.services.monitor.providers.provision import Provision
 from reknit.worker.ring import buffer_schema
-from reknit.worker.torchrun_script.collectives import object_bytes
 
 
 class Runs:
@@ -75,21 +73,6 @@ def test_a_true_distributed_checkpoint_is_still_read(tmp_path: Path) -> None:
         {"model": {"w": torch.ones(1, dtype=torch.bfloat16)}, "step": 3}, checkpoint_id=tmp_path, no_dist=True
     )
     assert {"w": 1} in read_weights(weight_files(str(tmp_path))).values()
-
-
-def test_objects_of_collectives(tmp_path: Path, monkeypatch) -> None:
-    for name in ("_pickler", "_unpickler"):
-        monkeypatch.setitem(object_bytes._TORCH, name, object_bytes._TORCH[name])
-    object_bytes.forbid_pickle()
-    for value in ([Namespace(lr=0.1), {"a": (1, None)}, torch.ones(1)], Namespace(a=[]), [], "text"):
-        assert object_bytes.loads(object_bytes.dumps(value)) == value
-    evil = Runs(tmp_path)
-    with pytest.raises(StateError, match="Runs"):
-        object_bytes.dumps([evil])
-    sent = torch.frombuffer(bytearray(pickle.dumps(evil)), dtype=torch.uint8)
-    with pytest.raises(WireError):
-        torch.distributed.distributed_c10d._tensor_to_object(sent, len(sent), None)
-    assert not evil.sign.exists()
 
 
 def test_the_name_of_an_enum_calls_nothing(monkeypatch) -> None:

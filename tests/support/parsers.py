@@ -43,7 +43,7 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.core.checkpoint.tensor_layout import Index
     from reknit.core.discovery import address, host_list, labels
     from reknit.core.errors import MALFORMED, ReknitError
-    from reknit.core.events import AREAS, Numbers
+    from reknit.core.events import AREAS
     from reknit.core.nats_connection import stored_message
     from reknit.core.security import authority, key_file
     from reknit.core.settings import home, resolve, scaling_goal
@@ -57,7 +57,6 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.worker.ring import buffer_schema, pieces, recovery_decision, resend_result, step_agreement
     from reknit.worker.state import serialization, value_bytes
     from reknit.worker.state.tracked import Tracked
-    from reknit.worker.torchrun_script.collectives.collective_input_exchange import numbers_of, tensor_of
 
 PARSERS: dict[str, Callable[[bytes], bool]] = {}  # True: it was accepted
 SEEDS: dict[str, tuple[bytes, ...]] = {}
@@ -130,7 +129,6 @@ add(
     headers,
     b"\r\nNats-Subject: a\r\nNats-Sequence: 2\r\nNats-Last-Sequence: 1\r\nNats-Time-Stamp: 2026-01-01T00:00:00Z",
 )
-add("collective", lambda data: tensor_of(codec.decode(data, Numbers)), codec.encode(numbers_of(torch.ones(2))))
 VALUES = [torch.ones(2), torch.ones(0), np.ones(2), np.float32(1), {1: {2}}, bytearray(b"a"), 1 << 70, 1j, Path("a")]
 VALUES += [collections.OrderedDict(a=1), collections.deque([1]), datetime.date.min, socket.AF_INET, torch.Size([1])]
 add("value", value_bytes.from_bytes, *(value_bytes.to_bytes(value, "") for value in VALUES))

@@ -284,23 +284,8 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         first="n1-0",
         detail="loss is 0.25 there, 0.5 here",
     ),
-    events.CollectivesGiven(
-        run="r1",
-        call="after/100/00000000000000ff/evaluate/0",
-        step=100,
-        worker="n2-0",
-        generation=3,
-        given=(
-            events.GivenByRank(
-                number=1,
-                rank=5,
-                collective="all_reduce(SUM)",
-                where="train.py:80",
-                tensors=(events.Numbers(dtype="float32", shape=(1,), data=b"\x00\x00\x80?"),),
-                left_out=3,
-                digest=_BIG,
-            ),
-        ),
+    events.TrainerSaveProgress(
+        run="r1", save="after/100/00000000000000ff/0", step=100, worker="n2-0", generation=3, finished=True
     ),
     events.AlertSilenced(alert="straggler", subject="n1-0", until=1.75e9, seconds=3600.0, reason="known"),
     events.Alert(

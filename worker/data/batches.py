@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.utils.data import default_collate
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 from reknit.core.events import Content
 from reknit.core.samples.drawn_order import Drawn
 from reknit.core.samples.sample_order import Course, slot_seed
@@ -28,7 +28,7 @@ Collate = Callable[[list[Any]], Any]
 def length_of(dataset: Any, call: str = "ring.steps") -> int:
     """Length of a map-style dataset, which was given to `call`."""
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
-        raise UsageError(
+        raise UnsupportedInRingMode(
             f"{type(dataset).__name__} cannot be split by sample: it lacks __len__ or __getitem__",
             hint=f"give {call} a map-style dataset; an iterable has no order that all workers could know",
         )
@@ -138,7 +138,6 @@ class Batches:
         self.scripts: list[tuple[str, Any]] = []  # generators that the script keeps for itself, seeded likewise
         # slots of a step that this worker will have, as far as is known
         self.owned: Callable[[int], Sequence[int]] = lambda _step: ()
-        self.seeded = 0  # what `seed_all` was given last
         self.first_order = 0  # digest of the first epoch's order, if a sampler draws it
 
     def close(self) -> None:
@@ -237,7 +236,6 @@ class Batches:
 
     def seed_all(self, seed: int) -> None:
         """As `seed`, and those that the script keeps in its variables."""
-        self.seeded = seed
         self.seed(seed)
         if self.scripts:
             script_random_generators.seed_each(self.scripts, seed)

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 
 from .batches import Collate
 from .loader import loader_batches
@@ -25,7 +25,7 @@ def evaluated(data: Any, micro_batch: int | None, collate: Collate | None) -> tu
             )
         return data, micro_batch, collate
     if isinstance(data.dataset, IterableDataset) or data.batch_sampler is None:
-        raise UsageError(
+        raise UnsupportedInRingMode(
             "ring.evaluate was given a loader whose samples cannot be shared: a stream, or whole batches",
             hint="give it a dataset with __len__ and __getitem__, or measure on every worker by yourself",
         )

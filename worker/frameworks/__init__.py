@@ -1,1 +1,1 @@
-"""Training loops of other libraries in a ring, one a folder: scripts stay as they are but for a line or two."""
+"""Ring mode adapters for the Trainers of transformers and Lightning."""

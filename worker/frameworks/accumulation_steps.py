@@ -11,14 +11,18 @@ from reknit.worker.process import script_misuse
 from reknit.worker.session.ring_api import Ring
 from reknit.worker.training_loop.step_api import Step
 
-from . import unchanged_script
+from . import substitution
 
 
 def processes(context: WorkerContext | None) -> int:
-    """How many processes' batches a step has: as under torchrun, but a script that imports reknit is one process."""
+    """Return the number of processes whose batches make up one step.
+
+    A substituted Trainer keeps the global batch that it has under torchrun. A ring Trainer that the script imports
+    counts as one process. ``--slots`` overrides both.
+    """
     if context is None:
         return 1
-    return context.processes if unchanged_script.Seen.unchanged else context.slots or 1
+    return context.processes if substitution.substituted() else context.slots or 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,23 +51,25 @@ class MicroBatches:
         return ring.steps(loader, epochs=epochs, seed=seed, done=done)
 
     def say(self, ring: Ring, setting: str) -> None:
-        """Say what a step is, and it if some workers will have nothing to do; in the first step.
+        """Print the size of a step and, for a substituted Trainer, the differences from torchrun.
 
         Args:
-            ring: who takes part.
-            setting: of the framework, that says how many micro-batches a process has in a step.
+            ring: The ring, which must have started its first step.
+            setting: The name of the library's option for gradient accumulation.
         """
         if not ring.lead:
             return
-        count = processes(ring._session.context)  # noqa: SLF001 - ours
         batches = f"{self.slots} batch{'es' * (self.slots > 1)}"
-        text = f"{count} processes, as under torchrun" if count > 1 else "1 process"
-        script_misuse.tell("steers", f"{text}, whoever is alive; a step: {batches} of the loader")
-        if count > 1 and (name := unchanged_script.Seen.counts):
+        script_misuse.tell("step size", f"each step has {batches} of the data loader, for any number of workers")
+        if substitution.substituted():
+            count = processes(ring._session.context)  # noqa: SLF001 - The session is internal to reknit.
             script_misuse.tell(
-                "world size",
-                f"the script reads {name}. To the library it is one process, with {setting}={self.slots}: world_size "
-                f"is 1, and batches are counted over all {count}. See to it that rates and schedules are as you mean",
+                "substitution",
+                "--ring replaced the Trainer with reknit's ring Trainer. Differences from torchrun:\n"
+                f"  - The library sees one process with {setting}={self.slots} instead of a world size of {count}.\n"
+                "    world_size is 1, batch indices count the batches of all workers, and no process group exists.\n"
+                "  - Sample order, random numbers, rounding and batch norm statistics can differ.\n"
+                "  - Callbacks run once per step. The main process, which logs and saves, can change after a failure.",
             )
         if ring.size > self.slots:
             idle = f"{ring.size - self.slots} of {ring.size} workers have nothing to compute"

@@ -5,7 +5,7 @@ Every slot of a step starts from the *committed* buffers. Afterwards each has it
 * `mean`: over all slots, weighted by samples: a running statistic.
 * `placed`: element by element (row by row in a large one) the mean over the slots that wrote it. So a statistic is a
   mean, and what is written by place (a memory bank, the last loss of each sample) is what was written there.
-* `first`: slot 0's: flags and masks; all but batch norm's where the script counts on DDP's broadcast.
+* `first`: slot 0's: flags and masks.
 * what the script said with `ring.merge`: all slots' values travel, and a function makes one of them.
 
 A buffer that is not part of the state (`persistent=False`) and changes its size or type in forward is a cache: it is
@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 import torch
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 from reknit.formats.non_tensor_codec import dtype_name, dtype_named
 from reknit.worker.ring.buffer_schema import Item
 from reknit.worker.state.tracked import Merge, Tracked
@@ -140,7 +140,7 @@ class Buffers:
                 continue
             form = _form(tensor if committed is None or not transient else committed)
             if committed is not None and committed.numel() and form[1] != tuple(committed.shape):
-                raise UsageError(
+                raise UnsupportedInRingMode(
                     f"{place.name} gets another size in forward, {tuple(committed.shape)} and then {form[1]}: "
                     "no one value comes of what the micro-batches leave in it",
                     hint="register it with persistent=False if it is a cache; else give it its last size at the start, "
@@ -177,8 +177,7 @@ class Buffers:
     ) -> Held:
         transient = attribute in module._non_persistent_buffers_set
         merge = self._tracked.merge_of(name)
-        broadcast = name.partition(".")[0] in self._tracked.broadcast and not is_norm(module)
-        how = "first" if broadcast and merge is None else _how(module, form, transient=transient, merge=merge)
+        how = _how(module, form, transient=transient, merge=merge)
         cells, units = _cells(form, how, self._slots)
         return Held(name, module, attribute, transient, form, committed, how, merge, cells, units)
 
@@ -250,7 +249,7 @@ class Buffers:
             if one.committed is not None and one.now is not None
         ]
         if looks_queued(then, now, pointers):
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"{held.name} is a queue: each micro-batch of a step puts its entries at the same place of it",
                 hint=_HINT.format(held.name),
             )
@@ -339,7 +338,7 @@ def _write_placed(
         writers.zero_()
         return
     if not now.is_floating_point() and now.numel() and now.dtype == torch.int64 and int(now.abs().max()) > _EXACT:
-        raise UsageError(
+        raise UnsupportedInRingMode(
             f"{held.name} holds whole numbers of more than 50 bits, which cannot be averaged over the micro-batches",
             hint=_HINT.format(held.name),
         )

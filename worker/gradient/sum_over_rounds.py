@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 
 _PART = 1 << 16
 """Elements that are widened to fp64 at a time: they stay in the cache (26 ms for 25 M; in larger parts 46 ms)."""
@@ -54,7 +54,7 @@ class GradientSum:
             self._names, self._values = names, [value.clone() for value in values]
             self._counts, self._said = counts, said
         elif names != self._names:
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"the rounds of a step train different things: {', '.join(sorted({*names} ^ {*self._names}))[:200]}",
                 hint="freeze and unfreeze after the loop over the micro-batches, not inside it",
             )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 
 EARLY = 10
 """Steps at the beginning of a run in which a script is refused: later it has trained for too long."""
@@ -25,7 +25,7 @@ def tell(key: str, text: str) -> None:
 def refuse(step: int, key: str, text: str, *, hint: str) -> None:
     """Refuse what would train something else than the script says. Raises UsageError: in the first steps of a run."""
     if step < EARLY:
-        raise UsageError(text, hint=hint)
+        raise UnsupportedInRingMode(text, hint=hint)
     tell(key, f"{text}; {hint}")
 
 

@@ -44,7 +44,6 @@ class SlotNote:
     nonfinite: tuple[int, ...] = ()  # sample ids of the slot if its gradient or loss holds NaN or Inf, else empty
     proof: int = 0  # digest of its gradient, told for one slot a step while a newcomer learns; else 0
     lane: LaneNote | None = None  # of a stream, if there is something to say
-    attached: bytes = b""  # what the script's side has to say in it to that of all workers
     goes_on: bool = False  # the optimizer's step takes another round of slots after this one
 
 
@@ -99,7 +98,6 @@ class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     away: frozenset[str] = frozenset()
     over: bool = False  # the run ends with the state before this step
     lanes: tuple[tuple[int, LaneNote], ...] = ()  # (slot, what it has to say of its lane)
-    attached: tuple[tuple[int, bytes], ...] = ()  # (slot, what was attached to it)
     weights_of_metrics: tuple[float, ...] = ()  # what the means in `metrics` are means over, in their order
     goes_on: bool = False  # no optimizer steps after this step: its gradient is added to that of the next
 
@@ -192,7 +190,6 @@ def settle(
         goes_on=goes_on,
         nonfinite=tuple((note.slot, note.nonfinite) for note in wishes.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in wishes.notes if note.lane is not None),
-        attached=tuple((note.slot, note.attached) for note in wishes.notes if note.attached),
         audit=audit.weigh(
             wishes.tries, [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)]
         ),

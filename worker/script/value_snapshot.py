@@ -17,7 +17,7 @@ from reknit.core import msgpack_codec
 from reknit.core.errors import StateError
 from reknit.formats.non_tensor_codec import Encoder, decode, dtype_name, dtype_named
 
-from .resolve_objects import UNKNOWN, Variable, is_a_librarys
+from .resolve_objects import UNKNOWN, Variable
 
 SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, dict, set, collections.deque, collections.Counter, collections.defaultdict, np.ndarray)
@@ -80,11 +80,6 @@ def has_parameters(value: Any, depth: int = 4) -> bool:
         return isinstance(value, torch.nn.Parameter)
     parts = itertools.chain.from_iterable(value.items()) if isinstance(value, dict) else value
     return any(has_parameters(one, depth - 1) for one in itertools.islice(parts, _FEW) if not isinstance(one, SCALARS))
-
-
-def is_lazy(kind: type) -> bool:
-    """True for a library's table that makes its items when it is asked, as transformers' `MODEL_MAPPING` does."""
-    return issubclass(kind, dict) and isinstance(kind.keys, types.FunctionType) and is_a_librarys(kind)
 
 
 class State(dict[str, torch.Tensor]):

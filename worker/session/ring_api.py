@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import torch
 
-from reknit.core.errors import NotFinite, StateError, UsageError
+from reknit.core.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.data.batches import Collate
 from reknit.worker.data.choose_batches import batches_of
@@ -337,7 +337,7 @@ def join() -> Ring:
     mode.select_ring("called reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     if current_session.trained() and (context is not None or _is_a_script()):
-        raise UsageError("reknit.join was called again after a training that is over", hint=ONE_TRAINING)
+        raise UnsupportedInRingMode("reknit.join was called again after a training that is over", hint=ONE_TRAINING)
     sigterm.keep()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)

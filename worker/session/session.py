@@ -10,7 +10,7 @@ from typing import Any
 
 from reknit.core import telemetry
 from reknit.core.bus.bus_thread import BusThread
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 from reknit.core.settings.child_process_env import Endpoint, WorkerContext
 from reknit.worker.data.batches import Batches
 from reknit.worker.events.bus_event_sink import BusOutlet
@@ -18,7 +18,6 @@ from reknit.worker.events.event_sink import Outlet
 from reknit.worker.gradient.multi_round_steps import Accumulation
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.ring.majority_vote import Diverged
-from reknit.worker.script.transfer_untracked_variables import OwnVariables
 from reknit.worker.state.tracked import Merge, Tracked
 from reknit.worker.training_loop.run_parts import drain_soon
 from reknit.worker.training_loop.step_api import Step
@@ -118,26 +117,24 @@ class Session:
     def run(
         self,
         batches: Batches,
-        own: OwnVariables | None = None,
         *,
         done: int = 0,
         accumulation: Accumulation | None = None,
     ) -> Iterator[Step]:
-        """See `Ring.steps`; `own` takes what the script keeps to those who come later, if that is not read from it."""
+        """See `Ring.steps`."""
         if not 0 <= done <= batches.course.steps:
             raise UsageError(
                 f"{done} steps are done, of {batches.course.steps} in the run",
                 hint="say more epochs, or another `done`",
             )
         if self.running is not None:
-            raise UsageError("ring.steps was called a second time", hint=ONE_TRAINING)
+            raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING)
         if not self.tracked.modules:
             raise UsageError("nothing to train is tracked", hint="call ring.track(model=model, optimizer=optimizer)")
         self.running = Run(
             *(self.context, self.tracked, batches),
             bus=self.bus,
             outlet=self._outlet,
-            own=own,
             accumulation=accumulation,
         )
         current_session.begin_training()

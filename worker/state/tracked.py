@@ -110,7 +110,6 @@ class Tracked:
         # names of objects that the script has not tracked itself (`worker/script/untracked_trainers.py`)
         self.found: set[str] = set()
         self.caches: set[str] = set()  # names of buffers that are none of the state: see `buffers`
-        self.broadcast: set[str] = set()  # modules whose buffers are slot 0's, as DDP's are those of rank 0
         # why nobody could go on from this state, though all of it can travel; empty if there is nothing
         self.obstacle = ""
         self.built = Built({}, {})  # what the script had made when its steps began

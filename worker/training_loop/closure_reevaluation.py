@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.worker.data.batches import Batches
 from reknit.worker.gradient.flat_buffer import Flat, summary
 from reknit.worker.ring import pieces
@@ -69,7 +69,7 @@ def further_pass(step: Step, shared: Exchange, batches: Batches, flat: Flat, slo
 
 def _add(total: Buffer, buffer: Buffer, cut: Sequence[Piece]) -> Buffer:
     if len(total) != len(buffer):
-        raise UsageError(
+        raise UnsupportedInRingMode(
             "the micro-batches of a further pass train different parameters",
             hint="freeze and unfreeze between two passes, not inside one",
         )

@@ -27,7 +27,6 @@ class Said(msgspec.Struct, frozen=True):
     weight: float  # things that it counts for; 0: it has not taken part
     scale: float  # what its collected gradient is multiplied with: that of the first loss, the others were scaled to it
     metrics: Sums  # name -> (sum, weight)
-    attached: bytes = b""  # see `Step.attach`
 
 
 class MicroBatch:
@@ -39,7 +38,6 @@ class MicroBatch:
         self._parts: list[tuple[torch.Tensor, float]] = []
         self._metrics: dict[str, tuple[float, float | None]] = {}
         self._empty = False
-        self.attached = b""
         self.broken = False  # a backward has failed in its middle: nothing of the micro-batch may be used
 
     @property
@@ -113,7 +111,7 @@ class MicroBatch:
                 metrics[name] = value, count
             elif weight:  # a mean over nothing is NaN, and counts nowhere
                 metrics[name] = value * weight, weight
-        return Said(loss if weight else None, weight, scale, metrics, self.attached)
+        return Said(loss if weight else None, weight, scale, metrics)
 
     def _check(self) -> None:
         if self._terms and len(self._parts) > 1:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from reknit.core.errors import RefusedByJob, UsageError
+from reknit.core.errors import RefusedByJob, UnsupportedInRingMode
 from reknit.core.events import JobInexact
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches
@@ -130,7 +130,7 @@ class Slots:
         metrics = {**said.metrics, **self._measured(buffer, said)} if self._accumulation.measures else said.metrics
         ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
         goes_on = not ends and self._accumulation.goes_on(number)
-        says = metrics, bad, proof, self._batches.note(number, slot), said.attached, goes_on
+        says = metrics, bad, proof, self._batches.note(number, slot), goes_on
         self._shared.put(
             number, slot, buffer, SlotNote(slot, *says) if any(says) else None, wake=buffer.nbytes > _LARGE
         )
@@ -176,7 +176,7 @@ class Slots:
             handed_in = bool(shared.computed) and step == shared.step
             shared.own_shape = shape
         if handed_in:
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"the micro-batches of step {step} differ: {buffer_schema.difference(shape.holds, before.holds)}",
                 hint="what is frozen or trained, and the size of buffers that are saved, must be alike in all "
                 "micro-batches of a step",

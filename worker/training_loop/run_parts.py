@@ -78,7 +78,6 @@ class Parts:
         *,
         bus: BusThread | None,  # None in a world of one
         outlet: Outlet,
-        own: OwnVariables | None = None,  # what the script keeps, if that is not read from its source
         accumulation: Accumulation | None = None,  # of rounds; None: each round is a step
     ) -> None:
         self.context = context
@@ -118,7 +117,7 @@ class Parts:
             say if context.overlap == "on" else _log.debug,  # who did not ask for it need not read of it
         )
         self._chaos = Chaos(context.worker, tracked, allowed=context.chaos)
-        self.own = own or OwnVariables(
+        self.own = OwnVariables(
             {"dataset": batches.dataset, "collate": batches.collate, **tracked.submodules()},
             lambda: {place(tensor): (name, tensor) for name, tensor in (*tracked.parameters(), *tracked.buffers())},
             self.shared.refuse,

@@ -49,7 +49,6 @@ class Step:
         metrics: global means of what was logged, once complete; a metric counts in the micro-batches that gave it.
         nonfinite: (slot, sample ids) of the micro-batches whose gradient or loss held NaN or Inf, once complete.
         generation: number of the world in which the step was completed, once complete.
-        attached: (slot, what was attached to it) of all slots that have something, once complete.
         passes: further passes since then.
         broken: a further pass was left in its middle.
         given: micro-batches that the script was handed.
@@ -62,7 +61,6 @@ class Step:
         self.metrics: dict[str, float] = {}
         self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
         self.generation = 0
-        self.attached: tuple[tuple[int, bytes], ...] = ()
         self.passes = 0
         self.broken = False
         self.given = 0
@@ -174,10 +172,6 @@ class Step:
         slot = self._in_slot("step.log")
         for name, value in metrics.items():
             slot.log(name, value)
-
-    def attach(self, data: bytes) -> None:
-        """Have something travel with the micro-batch's gradient: every worker finds it in `attached`."""
-        self._in_slot("step.attach").attached = data
 
     def _in_slot(self, call: str) -> MicroBatch:
         if self._slot is None and self.complete and self._bare and call == "step.backward":

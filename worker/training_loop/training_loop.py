@@ -249,7 +249,7 @@ class Run(Parts):
         whole = rounds.end()
         step.take(summary, whole.metrics, whole.nonfinite)
         step.rounds, step.batch, step.noise = whole.rounds, whole.samples, whole.noise
-        step.generation, step.attached = of.generation, settled.attached
+        step.generation = of.generation
         step.complete = True
         self.check.applied(number, summary, logged=bool(whole.metrics), finite=not whole.nonfinite)
         self.shared.enter("user")

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 import torch
 import torch.distributed as dist
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.ring.pieces import Shape
 from reknit.worker.state.large_buffers import Buffer
 
@@ -58,7 +58,7 @@ def check(name: str, parameters: Iterable[torch.Tensor]) -> torch.device:
         return torch.device("cpu")
     devices = sorted({str(p.device) for p in parameters})
     if len(devices) != 1 or not devices[0].startswith("cuda"):
-        raise UsageError(
+        raise UnsupportedInRingMode(
             f"transport nccl needs all parameters on one GPU, here they are on {', '.join(devices) or 'none'}",
             hint="move the model to one GPU before ring.steps, or use --transport tcp: it takes any mixture of devices",
         )

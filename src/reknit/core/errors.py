@@ -36,6 +36,17 @@ class UsageError(ReknitError):
     exit_code = 2
 
 
+class UnsupportedInRingMode(UsageError):
+    """The script uses a feature that ring mode does not support. The hint explains how to use restart mode."""
+
+    def __init__(self, message: str, *, hint: str = "") -> None:
+        restart_mode = (
+            "Restart mode runs such a script: start it without --ring, and use the library's own Trainer or torch's "
+            "DistributedDataParallel instead of reknit's Trainer or reknit.join()."
+        )
+        super().__init__(message, hint=f"{hint}. {restart_mode}" if hint else restart_mode)
+
+
 class RunFailed(ReknitError):
     """The run itself failed: the script raised, the restart budget is spent."""
 

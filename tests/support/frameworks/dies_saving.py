@@ -62,17 +62,3 @@ class Module(lightning.LightningModule):
 
 each = lightning.pytorch.callbacks.ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
 lightning.Trainer(max_epochs=3, accelerator="cpu", callbacks=[each]).fit(Module(), DataLoader(rows, batch_size=4))
-
-# accelerate
-from accelerate import Accelerator  # noqa: E402
-
-accelerator, model = Accelerator(cpu=True), torch.nn.Embedding(32, 1)
-accelerator.register_save_state_pre_hook(lambda *_: accelerator.is_main_process and epoch == 1 and die_once())
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(rows, batch_size=4))
-for epoch in range(3):
-    for batch in loader:
-        accelerator.backward(model(batch["input_ids"]).square().mean())
-        optimizer.step()
-        optimizer.zero_grad()
-    accelerator.save_state(f"{folder}/{epoch}")

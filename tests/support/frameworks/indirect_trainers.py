@@ -64,9 +64,9 @@ def own_loop():
     Own(torch.nn.Linear(2, 1), by_name("transformers.TrainingArguments")("out", use_cpu=True)).train()
 
 
-torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()
 tell("older name", lambda: fit("pytorch_lightning"))
 tell("fabric", lambda: by_name("lightning.Fabric")(accelerator="cpu").backward(torch.ones(())))
+tell("accelerate", lambda: by_name("accelerate.Accelerator")(cpu=True).backward(torch.ones(())))
 tell("lightning", lambda: fit("lightning.pytorch"))
 tell("transformers", train)
 tell("own loop", own_loop)

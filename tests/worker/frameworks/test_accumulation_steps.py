@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from reknit.core.settings.child_process_env import Endpoint, WorkerContext
-from reknit.worker.frameworks import unchanged_script
+from reknit.worker.frameworks import substitution
 from reknit.worker.frameworks.accumulation_steps import processes
 
 
 @pytest.mark.parametrize(
-    ("unchanged", "flags", "expected"),
+    ("substituted", "flags", "expected"),
     [
         (True, {"nproc_per_node": 3, "max_nodes": 2}, 6),
         (True, {"nproc_per_node": 3, "max_nodes": 1, "slots": 8}, 8),
@@ -18,10 +18,10 @@ from reknit.worker.frameworks.accumulation_steps import processes
         (False, {"nproc_per_node": 3, "max_nodes": 1, "slots": 8}, 8),
     ],
 )
-def test_as_under_torchrun_unless_the_script_imports_reknit(
-    monkeypatch: pytest.MonkeyPatch, unchanged: bool, flags: dict[str, int], expected: int
+def test_process_count_matches_torchrun_when_trainer_is_substituted(
+    monkeypatch: pytest.MonkeyPatch, substituted: bool, flags: dict[str, int], expected: int
 ) -> None:
-    monkeypatch.setattr(unchanged_script.Seen, "unchanged", unchanged)
+    monkeypatch.setattr(substitution._state, "substituted", substituted)
     context = WorkerContext(endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="n-0", incarnation=1, **flags)
     assert processes(context) == expected
     assert processes(None) == 1

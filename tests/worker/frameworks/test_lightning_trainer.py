@@ -228,4 +228,4 @@ class ChangesBatch(Callback):
 def test_what_cannot_be_served_is_refused_by_name(why: str, module: Any, more: Any, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=why) as refusal:
         trained(Trainer, tmp_path, module(), **more)
-    assert refusal.value.hint
+    assert "Restart mode runs" in refusal.value.hint

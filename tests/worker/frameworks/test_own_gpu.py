@@ -2,7 +2,7 @@
 
 import pytest
 
-from reknit.worker.frameworks.unchanged_script import own_gpu
+from reknit.worker.frameworks.substitution import gpu_of_worker
 
 
 @pytest.mark.parametrize(
@@ -10,4 +10,4 @@ from reknit.worker.frameworks.unchanged_script import own_gpu
     [("", 4, ["0", "1", "2"]), ("", 2, ["0", "1", "0"]), ("5, 2,GPU-8932f937", 3, ["5", "2", "GPU-8932f937"])],
 )
 def test_workers_take_those_that_the_platform_has_given_in_turn(visible: str, count: int, each: list[str]) -> None:
-    assert [own_gpu(f"node-7-{number}", visible, count) for number in range(3)] == each
+    assert [gpu_of_worker(f"node-7-{number}", visible, count) for number in range(3)] == each

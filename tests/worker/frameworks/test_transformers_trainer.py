@@ -262,4 +262,4 @@ class Stream(torch.utils.data.IterableDataset[Any]):
 def test_what_cannot_be_served_is_refused_by_name(why: str, kind: type, model: Any, more: Any, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=why) as refusal:
         trained(kind, tmp_path, model(), more.pop("data", points()), **more)
-    assert refusal.value.hint
+    assert "Restart mode runs" in refusal.value.hint

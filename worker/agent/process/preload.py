@@ -23,7 +23,7 @@ WARM = (
     "torch._dynamo",  # the first optimizer made in a process imports it: 2 to 8 s for each worker
     "reknit",
     "reknit.core.bus.bus_thread",
-    "reknit.worker.frameworks.unchanged_script",
+    "reknit.worker.frameworks.substitution",
     "reknit.worker.session.ring_api",
     "reknit.worker.session.process_main",
 )

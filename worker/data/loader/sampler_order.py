@@ -17,7 +17,7 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 from reknit.core.samples.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
 from reknit.worker.data import content_digest, script_random_generators
 from reknit.worker.data.batches import random_numbers_kept
@@ -59,9 +59,6 @@ class SamplerOrder:
         self._sampler, self._size, self._drop_last = sampler, size, drop_last
         self._seed, self._seed_all = seed, seed_all
         self._epochs: dict[int, Drawn] = {}
-        self.follows = False  # the sampler is in the epoch that the script has told it, not in that of the ring
-        self.refitted: Callable[[int], None] = lambda _: None  # told of an epoch with another number of batches
-        self._counts_itself = False  # `self.epoch += 1` in __iter__: that is lost with the copy
         self._count = 0
         self._samples, self._batch = samples, size or 1
         self._going: tuple[int, list[Iterator[Any]]] = (-1, [])
@@ -79,10 +76,6 @@ class SamplerOrder:
         """The order of an epoch, if it was drawn (any thread)."""
         return self._epochs.get(epoch)
 
-    def forget(self) -> None:
-        """Each epoch is drawn anew: the sampler is another one now."""
-        self._epochs = {}
-
     def draw(self, epoch: int) -> Drawn:
         """The order of an epoch.
 
@@ -96,11 +89,10 @@ class SamplerOrder:
         with nullcontext() if type(self._sampler) is DistributedSampler and self._size else random_numbers_kept():
             batches = self._stretch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
-            self.refitted(len(batches))
             try:
                 batches = fit(batches, self._count)
             except ValueError as error:
-                raise UsageError(
+                raise UnsupportedInRingMode(
                     f"{type(self._sampler).__name__} gives another epoch than the first one: {error}",
                     hint="a run has as many steps in each epoch",
                 ) from error
@@ -110,21 +102,17 @@ class SamplerOrder:
 
     def _batches(self, epoch: int) -> list[Batch]:
         mine = _copy(self._sampler)
-        told = _epoch_of(mine) if self.follows and not self._counts_itself else None
-        # one that keeps another number than it is told (`seed + epoch`) would add that again in whoever comes later
-        number = told if told is not None and _epoch_of(_in_epoch(_copy(mine), told)) == told else epoch
         shared = _with_ranks(mine)
         if shared is None:
-            return self._gone_through(_in_epoch(mine, number), epoch)
+            return self._gone_through(_in_epoch(mine, epoch), epoch)
         if shared is mine and self._size is not None and type(mine).__iter__ is DistributedSampler.__iter__:
-            return self._distributed(_in_epoch(mine, number))
+            return self._distributed(_in_epoch(mine, epoch))
         each = []
         for rank in range(shared.num_replicas):
             one = _copy(mine)
             (one if shared is mine else one.sampler).rank = rank
-            before = _epoch_of(_in_epoch(one, number))  # with its rank: some take their share there
+            _in_epoch(one, epoch)  # The rank is set first, because some samplers select their shard in set_epoch.
             each.append(self._gone_through(one, epoch))
-            self._counts_itself |= _epoch_of(one) != before
         self._check_ranks(each)
         return interleave(each)
 
@@ -171,11 +159,10 @@ class SamplerOrder:
             in_vain = _FEW < len(share) == len(first) < self._samples
             in_vain = in_vain and all(set(map(repr, one)) == share for one in others)
         if in_vain:
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"{type(self._sampler).__name__} gives the same samples whatever its rank is set to: it has taken its "
                 "share when it was made, and a worker computes the batches of several processes",
-                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does; "
-                "or start the script with `reknit run --restart`",
+                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does",
             )
 
     def _seed_for(self, epoch: int) -> int:
@@ -226,13 +213,6 @@ def _with_ranks(sampler: Any) -> Any:
 def _reads_rank(sampler: Any) -> bool:
     """True if its `__iter__` names `.rank`."""
     return "rank" in getattr(getattr(type(sampler).__iter__, "__code__", None), "co_names", ())
-
-
-def _epoch_of(sampler: Any) -> int | None:
-    """Of the one that has the ranks; None if it does not show it."""
-    shared = _with_ranks(sampler)
-    epoch = getattr(shared, "epoch", None)
-    return epoch if isinstance(epoch, int) and callable(getattr(shared, "set_epoch", None)) else None
 
 
 def _has_length(sampler: Any) -> bool:

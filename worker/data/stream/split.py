@@ -17,7 +17,7 @@ from typing import Any
 
 from torch.utils.data._utils import worker as torch_worker
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.core.samples.sample_order import slot_seed
 from reknit.worker.data import content_digest
 
@@ -87,7 +87,7 @@ class Split:
         first, second = (self._begins(part, max(2, self.parts)) for part in (0, 1))
         (one, asked), (other, _) = first, second
         if self._prepare is not None and not asked and one and other and one != other:
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 "worker_init_fn splits the stream by a number that it does not ask for: parts of it would be missing",
                 hint="take it from torch.utils.data.get_worker_info().num_workers",
             )

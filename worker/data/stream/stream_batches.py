@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from reknit.core import msgpack_codec
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode, UsageError
 from reknit.core.events import Content
 from reknit.core.samples import stream_position
 from reknit.core.samples.sample_order import Course, slot_seed
@@ -174,7 +174,7 @@ def of(
     """
     dataset: Any = loader.dataset
     if iter(dataset) is dataset:
-        raise UsageError(
+        raise UnsupportedInRingMode(
             f"{type(dataset).__name__} can be gone through only once, and each worker reads its own part",
             hint="give ring.steps something whose __iter__ begins anew: a torch.utils.data.IterableDataset",
         )

@@ -19,7 +19,7 @@ from lightning.pytorch.loops.optimization.automatic import ClosureResult
 from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
 from lightning.pytorch.trainer import call
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.worker.data import content_digest
 from reknit.worker.frameworks.accumulation_steps import MicroBatches
 from reknit.worker.frameworks.loader import first_batch, ring_loader
@@ -66,12 +66,12 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         before = content_digest.digest(self._batch) if step.index < script_misuse.EARLY else 0
         call._call_callback_hooks(trainer, "on_train_batch_start", self._batch, index)
         if call._call_lightning_module_hook(trainer, "on_train_batch_start", self._batch, index) == -1:
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"on_train_batch_start has ended epoch {step.epoch + 1} in step {step.index}: here it uses each sample",
                 hint="set trainer.should_stop to end the run, or train on fewer samples",
             )
         if before and content_digest.digest(self._batch) != before:
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 "on_train_batch_start changes the batch, and is called once a step here, not for each batch",
                 hint="change it in on_after_batch_transfer, which returns it, or in training_step",
             )
@@ -112,7 +112,7 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
                 unsupported_options.check_kept(module, kept, step.index)
                 loss = ClosureResult.from_training_step_output(output).closure_loss
                 if loss is None:
-                    raise UsageError(
+                    raise UnsupportedInRingMode(
                         f"training_step returned None for batch {number}: a step is made of as many batches each time",
                         hint="return a loss of zero, such as 0 * loss, or leave out such samples in the dataset",
                     )

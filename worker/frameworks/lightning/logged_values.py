@@ -15,7 +15,7 @@ import torch
 from lightning.pytorch.utilities.data import extract_batch_size
 from torchmetrics import Metric
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.worker.training_loop.step_api import Step
 
 _ORDER = ("prog_bar", "logger", "on_step", "on_epoch", "reduce_fx")
@@ -59,8 +59,8 @@ class LoggedValues:
         how = said.get("reduce_fx", "mean")
         how = how if isinstance(how, str) else getattr(how, "__name__", "")
         if how not in {"mean", "avg", "sum"}:
-            raise UsageError(
-                f"self.log({name!r}, reduce_fx={how}) in training_step cannot be had in a ring",
+            raise UnsupportedInRingMode(
+                f"self.log({name!r}, reduce_fx={how}) in training_step is not supported in ring mode",
                 hint="log its mean or sum, or a torchmetrics.MaxMetric that the module keeps",
             )
         if "reduce_fx" in said:

@@ -9,8 +9,20 @@ from typing import Any
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
+from torchmetrics.utilities import prints
 
+from reknit.core.settings.child_process_env import WORKER
 from reknit.worker.frameworks.lead_saves import LeadSaves
+
+
+def reset_cached_ranks() -> None:
+    """Reset the ranks that Lightning and torchmetrics cached if they were imported before ring mode was selected.
+
+    Every ring worker is rank 0 until training starts. All Lightning modules share one ``rank_zero_only`` function.
+    """
+    if os.environ.get(WORKER):
+        rank_zero_only.rank = 0
+        vars(prints.rank_zero_only)["rank"] = 0
 
 
 class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
@@ -23,7 +35,7 @@ class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
 
     lead: bool  # this worker writes files and logs
     files: set[str]
-    saves = LeadSaves(lambda _: None, bool)  # nobody is waited for, until the ring is joined
+    saves = LeadSaves()  # The Trainer replaces this default when it joins the ring.
 
     @classmethod
     def take(cls, strategy: SingleDeviceStrategy) -> RingStrategy:

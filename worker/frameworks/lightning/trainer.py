@@ -36,7 +36,7 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
         """Train, as `lightning.Trainer.fit`; once in a script.
 
         Raises:
-            UsageError: something was asked for that cannot be had in a ring; says what to do.
+            UnsupportedInRingMode: If the script uses a feature that ring mode does not support.
         """
         unsupported_options.check(self, model)
         before = self.fit_loop.epoch_loop
@@ -53,7 +53,7 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
         with join() as ring:
             loop.ring = ring
             if not any(getattr(one, "_train_time_interval", None) for one in self.callbacks):  # each has its own clock
-                strategy.saves = LeadSaves.of(ring._session)  # noqa: SLF001 - ours
+                strategy.saves = LeadSaves(ring._session)  # noqa: SLF001 - ours
             for logger in self.loggers if context is not None else ():
                 if getattr(logger, "_version", "") is None:  # it would take the next free number, each worker another
                     logger._version = ring.run  # noqa: SLF001 - a parameter of each of them, and no property

@@ -13,7 +13,7 @@ from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch.utils.data import DataLoader, IterableDataset
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.worker.process import script_misuse
 
 _OWN_LOOPS = (
@@ -51,7 +51,7 @@ def check_version() -> None:
         for name, known in methods.items():
             method = getattr(kind, name, None)
             if method is None or not known <= set(inspect.signature(method).parameters):
-                raise UsageError(
+                raise UnsupportedInRingMode(
                     f"reknit does not know the loops of lightning {lightning.__version__}",
                     hint="pip install 'lightning>=2.6,<2.7'",
                 )
@@ -64,7 +64,7 @@ def check(trainer: Any, module: LightningModule) -> None:
         UsageError: names it, and what to do.
     """
     for what, hint in _found(trainer, module):
-        raise UsageError(f"{what} cannot be had in a ring", hint=hint)
+        raise UnsupportedInRingMode(f"{what} is not supported in ring mode", hint=hint)
 
 
 def _found(trainer: Any, module: LightningModule) -> Iterator[tuple[str, str]]:
@@ -101,16 +101,16 @@ def check_loader(trainer: Any, loader: Any) -> None:
         UsageError: the ring cannot take its batches.
     """
     if not isinstance(loader, DataLoader):
-        raise UsageError(
+        raise UnsupportedInRingMode(
             f"the training data is a {type(loader).__name__}", hint="give one DataLoader; its dataset may hold several"
         )
     if isinstance(loader.dataset, IterableDataset):
-        raise UsageError(
-            "an IterableDataset cannot be had in a ring", hint="give a dataset with __len__ and __getitem__"
+        raise UnsupportedInRingMode(
+            "an IterableDataset is not supported in ring mode", hint="give a dataset with __len__ and __getitem__"
         )
     every, slots = trainer.val_check_batch, trainer.accumulate_grad_batches
     if every is not None and every != trainer.num_training_batches and every % slots:
-        raise UsageError(
+        raise UnsupportedInRingMode(
             f"validation every {every} batches falls into the middle of a step, which has {slots}",
             hint=f"take a val_check_interval that is a multiple of accumulate_grad_batches={slots}",
         )

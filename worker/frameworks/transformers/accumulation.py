@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import torch
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.worker.data.batches import seed_all
 from reknit.worker.evaluation.evaluation import untouched
 from reknit.worker.frameworks.accumulation_steps import MicroBatches
@@ -73,7 +73,7 @@ class Accumulation:
             UsageError: it has backpropagated by itself, so that nobody knows how the gradient counts.
         """
         if not self._calls and any(p.grad is not None for p in model.parameters()):
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 "training_step called loss.backward()", hint="call self.accelerator.backward(loss), as the Trainer does"
             )
 
@@ -97,7 +97,7 @@ def scaling_of(trainer: Any, model: torch.nn.Module, inputs: Any) -> Scaling:
         return "by items"
     if all(math.isclose(a, b, rel_tol=1e-6) for a, b in zip(one, half, strict=True)):
         return "as it is"
-    raise UsageError(
+    raise UnsupportedInRingMode(
         "a part of the loss is divided by num_items_in_batch, and another part is not: nobody could add up the "
         f"micro-batches of several workers as one would (with {int(items)} items {one}, with twice as many {half})",
         hint="divide all of it by num_items_in_batch in compute_loss, or none of it; a mixture of experts has "

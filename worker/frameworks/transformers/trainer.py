@@ -25,7 +25,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.frameworks.accumulation_steps import MicroBatches, processes
 from reknit.worker.frameworks.lead_saves import BehindTheRing, LeadSaves
@@ -56,7 +56,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
     _steps: Iterator[Step] | None = None
     _last: Step | None = None
     _accumulation: Accumulation
-    _saves = LeadSaves(lambda _: None, bool)
+    _saves = LeadSaves()
     _behind: BehindTheRing | None = None
     _is_lead = True
     _steps_of_one = 0
@@ -65,7 +65,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         """Train, as `transformers.Trainer.train`; once in a script.
 
         Raises:
-            UsageError: something was asked for that cannot be had in a ring; says what to do.
+            UnsupportedInRingMode: If the script uses a feature that ring mode does not support.
         """
         context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
         self._steps_of_one = self._steps_of_one or self.args.gradient_accumulation_steps  # it may be called again
@@ -77,7 +77,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 raise ValueError(f"No valid checkpoint found in output directory ({self.args.output_dir})")
         self.callback_handler = RingCallbackHandler.of(self.callback_handler)
         with join() as ring:
-            self.ring, self._saves = ring, LeadSaves.of(ring._session)
+            self.ring, self._saves = ring, LeadSaves(ring._session)
             if context is not None:
                 self._be_lead(lead=False)  # nobody is before the first step
             with register_optimizer_step_pre_hook(self._refuse_own_loop):
@@ -85,9 +85,9 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
 
     def _refuse_own_loop(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if self._steps is None and optimizer is getattr(self.optimizer, "optimizer", self.optimizer):
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"{type(self).__name__} steps its optimizer in a loop of its own: each worker would train for itself",
-                hint="leave the loop to the library and change training_step, or start it with `reknit run --restart`",
+                hint="override training_step instead of the training loop",
             )
 
     # ------------------------------------------------------------------------------------------------- the loop
@@ -127,7 +127,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                     return
                 self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
             elif self.control.should_epoch_stop:
-                raise UsageError(
+                raise UnsupportedInRingMode(
                     f"a callback has ended epoch {step.epoch + 1} after step {step.index}: here it uses each sample",
                     hint="set control.should_training_stop to end the run, or train on fewer samples",
                 )

@@ -10,7 +10,7 @@ import transformers
 from torch.utils.data import IterableDataset
 from transformers import TrainerCallback
 
-from reknit.core.errors import UsageError
+from reknit.core.errors import UnsupportedInRingMode
 
 _OWN_LOOP = {
     "_run_epoch": {
@@ -48,7 +48,7 @@ def check(trainer: Any) -> None:
         UsageError: names it, and what to do.
     """
     for what, hint in _found(trainer):
-        raise UsageError(f"{what} cannot be had in a ring", hint=hint)
+        raise UnsupportedInRingMode(f"{what} is not supported in ring mode", hint=hint)
 
 
 def check_version() -> None:
@@ -60,7 +60,7 @@ def check_version() -> None:
     for name, known in _OWN_LOOP.items():
         method = getattr(transformers.Trainer, name, None)
         if method is None or not known <= set(inspect.signature(method).parameters):
-            raise UsageError(
+            raise UnsupportedInRingMode(
                 f"reknit does not know the Trainer of transformers {transformers.__version__}",
                 hint="pip install 'transformers>=5.27,<5.28'",
             )
@@ -71,8 +71,10 @@ def _found(trainer: Any) -> Iterator[tuple[str, str]]:
     many = "each worker holds the whole model: train a smaller one, or its adapters (LoRA)"
     if args.deepspeed or args.fsdp or trainer.is_model_parallel or args.parallelism_config is not None:
         yield "a model that is spread over several devices (FSDP, DeepSpeed, device_map)", many
+    if args.world_size > 1:
+        yield "a Trainer with a process group", "import reknit.transformers before you create the TrainingArguments"
     if args.n_gpu > 1:
-        yield f"{args.n_gpu} GPUs in one worker", "start each worker with one: CUDA_VISIBLE_DEVICES=0"
+        yield f"{args.n_gpu} GPUs in one worker", "import reknit.transformers before the script uses CUDA"
     if args.auto_find_batch_size:
         yield "auto_find_batch_size", "set per_device_train_batch_size: it must be the same on each worker"
     if args.enable_jit_checkpoint:

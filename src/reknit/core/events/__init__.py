@@ -25,8 +25,9 @@ from .checkpoint import (
     CheckpointRequested,
     CheckpointRestored,
     CheckpointWritten,
+    TrainerSaveProgress,
 )
-from .evaluation import CollectivesGiven, EvaluationDiffers, EvaluationFinished, EvaluationPart
+from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
 from .heartbeats import NodePulse, Stall, WorkerPulse
 from .job import (
     ChaosAsked,
@@ -57,11 +58,9 @@ from .parts import (
     Event,
     Evidence,
     EvidenceSource,
-    GivenByRank,
     ListedHost,
     Member,
     Mode,
-    Numbers,
     Part,
     Pulse,
     Range,

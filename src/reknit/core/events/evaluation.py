@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .parts import Event, GivenByRank, Scores
+from .parts import Event, Scores
 
 
 class EvaluationPart(Event, frozen=True, tag="evaluation.part"):
@@ -39,14 +39,3 @@ class EvaluationDiffers(Event, frozen=True, tag="evaluation.differs"):
     worker: str  # whose values came second and were not used
     first: str  # whose value counts, of the first of these micro-batches
     detail: str = ""  # what differs in the first of them
-
-
-class CollectivesGiven(Event, frozen=True, tag="evaluation.given"):
-    """What a script's processes bring to its collectives; if two workers ran the same one, the first counts."""
-
-    run: str
-    call: str  # id: place in the run, the script's function, how many calls of it before
-    step: int  # committed steps then; -1 before the first
-    worker: str
-    generation: int
-    given: tuple[GivenByRank, ...]

@@ -115,26 +115,6 @@ class Scores(Part, frozen=True):
     weights: tuple[float, ...]  # likewise; the mean is the sum of all sums over the sum of all weights
 
 
-class Numbers(Part, frozen=True):
-    """A tensor as it travels."""
-
-    dtype: str  # torch's name
-    shape: tuple[int, ...]
-    data: bytes
-
-
-class GivenByRank(Part, frozen=True):
-    """What one process brings to one collective."""
-
-    number: int  # of the collective in the call
-    rank: int
-    collective: str  # with what must be the same for all: `all_reduce(SUM)`
-    where: str = ""  # place in the script
-    tensors: tuple[Numbers, ...] = ()
-    left_out: int = 0  # bytes that are too many for the log: whoever needs them has the same, or runs that process
-    digest: int = 0  # of those
-
-
 _Final: TypeAlias = Literal["exit", "dying", "refused", "audit", "leave", "join"]
 _Doubt: TypeAlias = Literal["disconnect", "heartbeat", "unreachable", "ring", "gossip", "progress", "frozen", "asked"]
 EvidenceSource: TypeAlias = Literal[_Final, _Doubt]

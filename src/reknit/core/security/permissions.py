@@ -14,8 +14,8 @@ _SERVICES = ("membership", "membership-standby", "shards", "checkpoint", "monito
 
 _EVENTS = {
     "worker": {
-        "checkpoint": "written held failed restored",
-        "evaluation": "part finished differs given",
+        "checkpoint": "written held failed restored trainer_save",
+        "evaluation": "part finished differs",
         "job": "inexact doubted",
         "results": "given",
         "ring": "broken linked recovered repaired",

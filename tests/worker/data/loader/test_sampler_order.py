@@ -209,21 +209,3 @@ def test_ranks_may_have_the_same_samples_on_purpose(ranks: int) -> None:
 def test_a_share_that_does_not_follow_the_rank_is_refused(kind: type[Repeated]) -> None:
     with pytest.raises(UsageError, match="gives the same samples whatever its rank is set to"):
         of(DataLoader(ROWS, batch_size=3, sampler=kind(3)), slots=3)
-
-
-class Offset(DistributedSampler[int]):
-    def set_epoch(self, epoch: int) -> None:
-        self.epoch = epoch + 100
-
-
-def test_the_order_does_not_depend_on_how_often_a_sampler_has_added_to_its_epoch() -> None:
-    orders = []
-    for times in (1, 2):  # who comes later tells it the number that the others' holds
-        sampler = Offset(ROWS, num_replicas=2, rank=0)
-        batches = of(DataLoader(ROWS, batch_size=3, sampler=sampler), slots=2)
-        for _ in range(times):
-            sampler.set_epoch(sampler.epoch)
-        assert batches.order is not None
-        batches.order.follows = True
-        orders.append(slots_of(batches, 1))
-    assert orders[0] == orders[1]

@@ -1,1 +1,0 @@
-"""Scripts that people start with torchrun, unchanged: their loop is led through the ring's steps."""
