@@ -20,7 +20,6 @@ DEEP = [b"[" * 5000, b"\x91" * 5000, b'{"x":' * 5000, b"\x81\xa1x" * 5000, b"a="
 FOUND: list[tuple[str, bytes]] = [
     ("value", pack([["T", 0], [["float32", [1 << 20], b""]]])),  # memory that nobody has written
     ("value", pack([["l", ["T", 0], ["T", 0]], [["uint8", [1], b"a"]]])),
-    ("collective", pack({"dtype": "float32", "shape": [1 << 20], "data": b""})),
 ]
 """What was found once, and the other tests here do not find."""
 

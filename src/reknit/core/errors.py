@@ -13,6 +13,11 @@ from collections.abc import Iterator
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError)
 """What code runs into that reads foreign data of another form than it expects, or nested too deep."""
 
+RESTART_MODE_HINT = (
+    "Restart mode runs such a script: start it without --ring, and use the library's own Trainer or torch's "
+    "DistributedDataParallel instead of reknit's Trainer or reknit.join()."
+)
+
 
 class ReknitError(Exception):
     """Base of all errors that reknit raises on purpose.
@@ -40,11 +45,7 @@ class UnsupportedInRingMode(UsageError):
     """The script uses a feature that ring mode does not support. The hint explains how to use restart mode."""
 
     def __init__(self, message: str, *, hint: str = "") -> None:
-        restart_mode = (
-            "Restart mode runs such a script: start it without --ring, and use the library's own Trainer or torch's "
-            "DistributedDataParallel instead of reknit's Trainer or reknit.join()."
-        )
-        super().__init__(message, hint=f"{hint}. {restart_mode}" if hint else restart_mode)
+        super().__init__(message, hint=f"{hint}. {RESTART_MODE_HINT}" if hint else RESTART_MODE_HINT)
 
 
 class RunFailed(ReknitError):

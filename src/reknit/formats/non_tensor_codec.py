@@ -27,7 +27,7 @@ import torch
 
 from reknit.core import msgpack_codec
 from reknit.core.checkpoint.tensor_layout import ITEM_BYTES
-from reknit.core.errors import StateError, WireError
+from reknit.core.errors import RESTART_MODE_HINT, StateError, WireError
 
 _DEEPEST = 60  # five Python frames a level, and the caller has frames of its own
 _FACTORIES: dict[str, Any] = {
@@ -72,7 +72,10 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
     if tensor.is_meta:
         raise StateError(f"{path} is on the meta device and has no data", hint="materialize the module before track()")
     if tensor.layout != torch.strided or tensor.is_quantized or dtype_name(tensor.dtype) not in ITEM_BYTES:
-        raise StateError(f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot travel bit by bit")
+        raise StateError(
+            f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot travel bit by bit",
+            hint=RESTART_MODE_HINT,
+        )
 
 
 class Encoder:
