@@ -15,11 +15,13 @@ from reknit.core.events import (
     AgentLeft,
     DrainAsked,
     Event,
+    JobFinished,
     JobInexact,
     JobScaled,
     NodeHeld,
     NodePulse,
     TargetsSet,
+    WorkerFailed,
     WorkerPulse,
     WorkerRefused,
     WorkerUnreachable,
@@ -27,6 +29,7 @@ from reknit.core.events import (
 )
 from reknit.core.service.reducer_types import Decision, Disconnected, Opening, Out, Tick, Told, not_on_the_way
 
+from . import restart_mode
 from .detection.failure_batching import BURST, CHECK_WAIT, LONGEST_BURST, SETTLE, UNSTABLE_WAIT, relink_wait, removable
 from .detection.failure_detector import Verdict, judge
 from .detection.signs_of_life import disconnected, hear, is_cut_off, is_silent, node_is_gone, notice, told_of
@@ -98,7 +101,7 @@ def decide(view: View, told: Told) -> Decision[View]:
 
 
 def _absorb(view: View, event: Event, told: Told) -> Decision[View]:
-    record = read(view.record, event, told.seq, told.at)
+    record = restart_mode.apply(read(view.record, event, told.seq, told.at), event)
     if record is view.record:
         return Decision(view)
     sight = notice(record, view.sight, event, told.now)
@@ -115,6 +118,54 @@ def _conclude(view: View, now: float) -> Decision[View]:
     if record.over is not None:
         last = finished(view)
         return _ask(view, [_world_out(view, last, verdict=None)] if last else [], now, "the run is over")
+    if (mixed := restart_mode.mixed_modes(record)) is not None:
+        return _ask(view, [_finished_out(view, mixed)], now, mixed.reason)
+    if record.mode != "ring":
+        return _conclude_restart_mode(view, now)
+    return _conclude_ring_mode(view, now)
+
+
+def _conclude_restart_mode(view: View, now: float) -> Decision[View]:
+    record = view.record
+    assert record.spec is not None
+    enough_nodes = len(restart_mode.available_nodes(record, view.sight, now)) >= record.spec.min_nodes
+    ready_since = _since(view.sight.ready_since, enough_nodes, now)
+    view = dataclasses.replace(view, sight=dataclasses.replace(view.sight, ready_since=ready_since))
+    outs = _node_outs(view, now)
+    if (targets := propose_targets(view)) is not None:
+        # The agents must know their new sizes before ranks are assigned.
+        return _ask(view, [*outs, _targets_out(view, targets)], now, targets.reason)
+    match proposal := restart_mode.propose(view, now):
+        case JobFinished():
+            return _ask(view, [*outs, _finished_out(view, proposal)], now, proposal.reason)
+        case WorkerFailed():
+            failed = Opening("worker.died", proposal.error)
+            outs.append(Out(proposal, id=f"failed/{view.job}/{proposal.worker}/{proposal.incarnation}", opens=failed))
+            return _ask(view, outs, now, proposal.error)
+        case WorldChanged():
+            ident = f"world/{view.job}/{proposal.generation}/{view.proposer}"
+            started = Opening("ranks.started") if proposal.status == "running" else None
+            outs.append(Out(proposal, id=ident, expect_last=record.world_seq, opens=started))
+            return _ask(view, outs, now, proposal.reason)
+    return _ask(view, outs, now, "")
+
+
+def _node_outs(view: View, now: float) -> list[Out]:
+    """Return the events about lost, quarantined and unlisted nodes, which both modes publish."""
+    record = view.record
+    outs = [_lost(view, node) for node in _lost_nodes(record, view.sight, now)]
+    shut = kept_out(record, view.sight, now)
+    outs += [_held(view, node, why) for node, why in shut.items() if _is_news(record, node, why)]
+    return outs + [_unlisted(view, node) for node in unlisted(record)]
+
+
+def _finished_out(view: View, end: JobFinished) -> Out:
+    failed = Opening("run.failed", end.reason) if end.outcome == "failed" else None
+    return Out(end, id=f"finished/{view.job}/{end.run}", opens=failed)
+
+
+def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
+    record = view.record
     verdict = judge(record, view.sight, now)
     view = dataclasses.replace(view, sight=_clocks(record, view.sight, verdict, now))
     outs = [_refusal(view, life, why) for life, why in record.refusals.items() if life not in record.refused]
@@ -122,17 +173,13 @@ def _conclude(view: View, now: float) -> Decision[View]:
     outs += [_refusal(view, life, why) for life, why in strange.items()]
     outs += [_inexact(view, life, why) for life, why in record.inexact.items() if life not in record.inexact_told]
     outs += [_out_of_reach(view, worker) for worker in _lost_outside(record, view.sight, now)]
-    outs += [_lost(view, node) for node in _lost_nodes(record, view.sight, now)]
-    shut = kept_out(record, view.sight, now)
-    outs += [_held(view, node, why) for node, why in shut.items() if _is_news(record, node, why)]
-    outs += [_unlisted(view, node) for node in unlisted(record)]
+    outs += _node_outs(view, now)
     reason = ""
     alive = [m for m in record.members if m.worker not in verdict.gone]
     end = outcome(record, view.sight, alive, now)
     if end is not None:
         reason = f"{end.outcome}: {end.reason}"
-        failed = Opening("run.failed", end.reason) if end.outcome == "failed" else None
-        outs.append(Out(end, id=f"finished/{view.job}/{end.run}", opens=failed))
+        outs.append(_finished_out(view, end))
     elif not strange and (world := propose(view, verdict, now)) is not None:  # without them, once they are told
         reason = world.reason
         outs.append(_world_out(view, world, verdict=verdict))
@@ -190,7 +237,7 @@ def _lost_nodes(record: Record, sight: Sight, now: float) -> list[Node]:
     if is_cut_off(sight, now):
         return []
     # who takes leased shards may be in no world, so nobody else says of it that it is gone
-    living = {node for life, node in record.living.items() if life not in record.leasing}
+    living = {node for life, node in record.living.items() if life not in record.leasing and record.mode == "ring"}
     return [
         node
         for node in record.nodes.values()

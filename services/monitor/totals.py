@@ -52,7 +52,9 @@ class Totals:
                 planned = next((w.planned for w in reversed(after.worlds) if w.generation == event.generation), False)
                 known = self.recoveries.get(planned, Histogram())
                 return change(self, recoveries={**self.recoveries, planned: known.observe(event.seconds)})
-            case WorldChanged() if after.world is not before.world:
+            case WorldChanged() if after.world is not before.world and (
+                event.mode == "ring" or _is_restart(event, before)
+            ):
                 return change(self, worlds=_one_more(self.worlds, event.planned))
             case WorkerExited() if not event.expected and _first_word(event, before):
                 return change(self, exits=_one_more(self.exits, _cause(event)))
@@ -90,6 +92,11 @@ def _first_word(event: WorkerExited, before: Status) -> bool:
     """False if the end of this incarnation was told already."""
     known = before.workers.get(event.worker)
     return known is None or event.incarnation > known.incarnation or known.exit is None
+
+
+def _is_restart(world: WorldChanged, before: Status) -> bool:
+    """Return whether a world of restart mode starts an attempt other than the first."""
+    return world.status == "running" and any(earlier.status == "running" for earlier in before.worlds)
 
 
 def _one_more(counts: Mapping[K, int], key: K) -> dict[K, int]:

@@ -16,8 +16,8 @@ from reknit.core.settings.child_process_env import AGENT, AgentContext, from_env
 from reknit.core.wording import some
 from reknit.worker.agent.app import Agent
 from reknit.worker.agent.cleanup.last_will import LastWill
+from reknit.worker.process.foreign_launcher_env import strays
 
-from .process.foreign_launcher_env import strays
 from .process.forkserver import Forkserver
 from .process.intra_op_threads import choose
 from .process.nonblocking_console import Display
@@ -46,7 +46,9 @@ def _run(context: AgentContext) -> int:
     adopt_orphans()
     # multiprocessing's folder, here and in all that is forked from here on
     vars(process.current_process())["_config"]["tempdir"] = socket_folder.make()
-    forkserver = Forkserver(LastWill.write(context.endpoint, context.job, context.node))
+    forkserver = Forkserver(
+        LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
+    )
     # from here on it loads torch, while we connect
     forkserver.ensure_running()
     telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
@@ -60,6 +62,8 @@ def _run(context: AgentContext) -> int:
 
 def _prepare_environment(context: AgentContext, display: Display) -> int:
     """Make the environment that all workers inherit; return their number of threads."""
+    if context.mode != "ring":
+        return _prepare_rank_environment(context)
     found = strays(os.environ)
     for name in found:
         del os.environ[name]
@@ -69,13 +73,21 @@ def _prepare_environment(context: AgentContext, display: Display) -> int:
     # read once by the libraries when the forkserver loads them
     os.environ["OMP_NUM_THREADS"] = str(threads.number)
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    # glibc would give large activations back to the system after each use, and fault them in again: a fifth of a step
-    os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(32 << 20))
-    os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(4 << 30))
     # huge pages where the kernel gives them only on request: weights and gradients are gone through in each step
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
     display.say(context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} a worker ({threads.why})")
     return threads.number
+
+
+def _prepare_rank_environment(context: AgentContext) -> int:
+    """Set the thread count as torchrun does, and return the count for workers that select ring mode."""
+    threads = choose(context.threads, os.environ).number
+    if context.threads:
+        os.environ["OMP_NUM_THREADS"] = str(threads)
+    elif context.nproc - context.spares > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
+    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal.Signals(n).name for n in context.ranks.stop_signals)
+    return threads
 
 
 async def supervise(context: AgentContext, forkserver: Forkserver, display: Display, threads: int) -> int:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import time
 from contextlib import suppress
 from dataclasses import replace
+from multiprocessing.context import ForkServerProcess
 from typing import Any
 
 import psutil
@@ -17,11 +19,11 @@ from reknit.core.bus import timer_coalescing
 from reknit.core.bus.bus import Bus, Received
 from reknit.core.discovery.address import split
 from reknit.core.errors import ReknitError
-from reknit.core.events import AgentJoined, AnyPulse, NodePulse, WorkerPulse
+from reknit.core.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodePulse, WorkerPulse
 from reknit.core.settings.child_process_env import AgentContext
 from reknit.gossip.happening import Happening
 from reknit.gossip.preset import PRESETS
-from reknit.worker.process import liveness_lock
+from reknit.worker.process import liveness_lock, packages_to_preload
 from reknit.worker.state.node_memory import NodeMemory
 
 from . import procfs
@@ -34,9 +36,9 @@ from .cluster.gossiping import Gossiping
 from .cluster.log_memory import Remembered, remember
 from .cluster.lost_log import put_back
 from .cluster.worker_traces import Telling
-from .decision.actions import Action, AskToLeave, End, Fork, Kill, Post, Say, Watch
+from .decision.actions import Action, AskToLeave, End, Fork, Kill, Post, Say, StartRanks, Watch
 from .decision.decide import decide
-from .decision.inputs import Began, Dying, Forked, ForkFailed, Heard, Input, Signalled, Ticked
+from .decision.inputs import Began, Dying, Forked, ForkFailed, Heard, Input, Preloaded, Signalled, Ticked
 from .decision.state import fresh
 from .node_resources import Disk, figures, room
 from .process.exit_watcher import Deathwatch, Lifelines
@@ -47,6 +49,7 @@ from .process.output import Log
 from .process.traceback_dedup import Seen
 from .process.worker_process import Running
 from .process.worker_spec import order_of
+from .ranks import Ranks
 
 _TICK = 0.25
 _OBSERVE_EVERY = 4
@@ -81,21 +84,35 @@ class Agent:
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._remembered = Remembered(context.run)
-        self._state = fresh(
+        self._ranks = Ranks(context, self._running, self._feed)
+        self._store: ForkServerProcess | None = None
+        self._imports_file = packages_to_preload.beside(forkserver.sources)
+        self._recorded_imports = self._imports_file.with_suffix(".recorded")
+        spares = context.spares if context.mode != "ring" else 0
+        state = fresh(
             context.node,
             context.job,
             context.run,
-            context.nproc,
+            context.nproc - spares,
             grace=context.grace,
             evict_grace=context.evict_grace,
             host=context.host,
             pid=os.getpid(),
         )
+        self._state = replace(
+            state,
+            training_mode=context.mode,
+            spares=spares,
+            node_rank=context.ranks.node_rank,
+            allow_remote=context.ranks.allow_remote_ranks,
+        )
 
     async def run(self) -> int:
         """Supervise until the node's work is done; return the exit code."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for forwarded in (signal.SIGUSR1, signal.SIGUSR2):
+            loop.add_signal_handler(forwarded, self._forward_signal, forwarded)
+        for number in {signal.SIGTERM, signal.SIGINT, *self._context.ranks.stop_signals}:
             loop.add_signal_handler(number, self._on_signal, number)
         beginning = asyncio.create_task(self._begin())
         beating: asyncio.Task[None] | None = None
@@ -172,6 +189,8 @@ class Agent:
             count = await put_back(bus, self._context.job, self._remembered)
             if not self._remembered.over:
                 await self._announce(bus)
+                if not self._state.attempt:
+                    self._state = replace(self._state, announced=())  # Publish `node.ready` again.
         except ReknitError as error:
             self._say(f"the run could not be put on the new log: {error}")
         else:
@@ -187,12 +206,19 @@ class Agent:
         self._state = decision.state
         for action in decision.do:
             self._do(action)
+        if self._state.training_mode == "ring":
+            for place in self._state.places:
+                if place.phase == "alive":
+                    self._ranks.confirm_ring(place.worker)
 
     def _on_event(self, received: Received) -> None:
         event = received.event
         self._remembered = remember(self._remembered, event)
         if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
             self._gossip.meet([split(event.gossip)])
+        if isinstance(event, ImportsRecorded) and event.run == self._context.run and not self._imports_file.exists():
+            with suppress(OSError):  # Without the file, restarts are slower.
+                self._imports_file.write_bytes(event.imports)
         self._bandwidth.heard(event)
         self._telling.heard(event, received.trace)
         ahead = self._bus.ahead if self._bus is not None else 0.0
@@ -207,6 +233,16 @@ class Agent:
     def _on_pulse(self, _job: str, pulse: AnyPulse) -> None:
         if isinstance(pulse, WorkerPulse) and (running := self._running.get(pulse.worker)) is not None:
             running.step = max(running.step, pulse.step)
+
+    def _forward_signal(self, number: int) -> None:
+        """Send a signal to the scripts that handle it. It would terminate the others."""
+        pids = self._pids()
+        unhandled = [worker for worker, pid in pids.items() if not procfs.handles_signal(pid, number)]
+        for worker in pids.keys() - unhandled:
+            self._running[worker].signal(number)
+        if unhandled:
+            name = signal.Signals(number).name
+            self._say(f"{name} was not forwarded to {', '.join(unhandled)}, because the script has no handler for it")
 
     def _on_signal(self, number: int) -> None:
         if self._state.joined == 0:
@@ -239,11 +275,17 @@ class Agent:
     async def _load_ahead(self) -> None:
         """Have what the script imports loaded for the next worker."""
         ahead = self._forkserver.ahead
+        if self._recorded_imports.exists() and self._bus is not None:
+            recorded = ImportsRecorded(run=self._context.run, imports=self._recorded_imports.read_bytes())
+            self._recorded_imports.unlink()
+            if self._state.training_mode != "ring":
+                self._bus.post(self._context.job, recorded, id=f"imports/{self._context.run}")
         if told := ahead.look():
             self._say(told)
         if ahead.address and not self._forkserver.takes_over:
             async with self._forking:
                 self._forkserver.take_over()
+            self._feed(Preloaded(time.monotonic()))
         elif ahead.wanted and not self._forking.locked():
             async with self._forking:
                 with suppress(OSError, EOFError):  # who forks a worker next finds out why, and says it
@@ -259,6 +301,7 @@ class Agent:
             bandwidth=self._bandwidth.measured,
             **self._gossip.report(),
             **self._memory.figures(),
+            ranks=self._ranks.heartbeats(),
         )
         self._bandwidth.measure(pulse.rtt)
         await bus.beat(self._context.job, pulse)
@@ -281,8 +324,11 @@ class Agent:
             return
         running.unhook()
         self._deaths.reaped(running.hand.pid, code)
+        exited = running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost)
+        if worker in self._ranks:
+            exited = self._ranks.exited(exited)
         self._running.pop(worker, None)
-        self._feed(running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost))
+        self._feed(exited)
         # after the notice, and before its successor is forked, which is a task of its own
         self._remains.begin(worker, running.hand.pid, self._pids(), self._forkserver.guard)
         self._tasks.start(self._bury(worker, running))
@@ -295,6 +341,10 @@ class Agent:
                 self._post(action)
             case Fork():
                 self._tasks.start(self._fork(action))
+            case StartRanks():
+                self._start_ranks(action)
+            case AskToLeave(worker=worker) if worker in self._ranks:
+                self._ranks.stop(worker, self._state.stop_signal)
             case AskToLeave(worker=worker) if worker in self._running:
                 self._running[worker].signal(signal.SIGTERM)
             case Kill(worker=worker) if worker in self._running:
@@ -311,6 +361,37 @@ class Agent:
         assert self._bus is not None
         self._remembered = remember(self._remembered, action.event)  # it may get no further than to a lost log
         self._telling.post(self._bus, self._context.job, action)
+
+    def _start_ranks(self, action: StartRanks) -> None:
+        spec = self._remembered.spec or JobSubmitted(run="", script="")
+        if action.serve_store and (listener := self._ranks.store_socket(action.world)) is not None:
+            self._tasks.start(self._fork_store(listener))
+        record_imports = self._context.preload and not self._imports_file.exists()
+        try:
+            self._ranks.start(
+                action.world,
+                # Reporting a stall is slow, so a rank only does it when half of the time to the first action is over.
+                stall_after=min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2,
+                imports_file=str(self._recorded_imports) if record_imports else "",
+                keep_ports=not action.serve_store,
+            )
+        except (ReknitError, OSError) as error:
+            self._do(End(1, f"failed to start the ranks: {error}"))
+
+    async def _fork_store(self, listener: socket.socket) -> None:
+        with listener:
+            async with self._forking:
+                try:
+                    self._store = await asyncio.to_thread(self._forkserver.fork_store, listener)
+                except (OSError, EOFError) as error:  # The ranks fail to connect, and are restarted.
+                    self._say(f"failed to start torch's store: {error}")
+
+    async def _stop_store(self) -> None:
+        """Kill the store of the previous attempt, so that the next one starts empty."""
+        store, self._store = self._store, None
+        if store is not None:
+            store.kill()
+            await asyncio.to_thread(store.join, _FLUSH_SECONDS)
 
     def _watch(self, worker: str, running: Running) -> None:
         loop = asyncio.get_running_loop()
@@ -335,6 +416,9 @@ class Agent:
             if self._forkserver.lost and not self._forkserver.fall_back():
                 await asyncio.to_thread(self._forkserver.ended, 10.0)
                 self._forkserver.recover()
+            is_rank = self._state.training_mode != "ring"
+            if not self._state.attempt or not is_rank:
+                await self._stop_store()
             incarnation = next_incarnation(time.time_ns() // 1_000_000, action.attempt, action.last_incarnation)
             oom_kills = procfs.oom_kills(), procfs.machine_oom_kills()
             waiting = asyncio.get_running_loop().call_later(_SLOW_LOADING, self._say, "still loading torch …")
@@ -349,9 +433,15 @@ class Agent:
                 trace=self._telling.comes(worker),
                 memory=self._memory.paths,
             )
+            rank = channel = None
             try:
-                hand = await asyncio.to_thread(self._forkserver.fork, order)
+                if is_rank:
+                    rank, channel = self._ranks.prepare(worker, incarnation)
+                no_python = self._context.ranks.no_python
+                hand = await asyncio.to_thread(self._forkserver.fork, order, channel, no_python=no_python)
             except (OSError, EOFError) as error:
+                if rank is not None:
+                    rank.close()
                 self._forkserver.lost = isinstance(error, EOFError | ConnectionError)
                 if line is not None:
                     line.close()
@@ -359,6 +449,8 @@ class Agent:
                 return
             finally:
                 waiting.cancel()
+                if channel is not None:
+                    channel.close()
                 if line is not None:
                     line.sent()
         log = Log(self._context.log_dir, worker, self._context.log_bytes)
@@ -369,7 +461,9 @@ class Agent:
         self._deaths.forked(worker, hand.pid, line)
         self._tasks.start(self._feel(worker))
         running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running), self._say)
-        self._feed(Forked(worker, incarnation, hand.pid, time.monotonic()))
+        if rank is not None:
+            self._ranks.add(worker, rank)
+        self._feed(Forked(worker, incarnation, hand.pid, time.monotonic(), rank.address if rank is not None else ""))
 
     def _say(self, text: str) -> None:
         self._display.say(self._context.node, text)
@@ -396,3 +490,4 @@ class Agent:
             self._say(f"PID {self._forkserver.guard} not reaped: it still waits for processes of this node")
         for running in self._running.values():
             running.finish()
+        await self._ranks.flush_output()

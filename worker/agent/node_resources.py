@@ -9,10 +9,10 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import TypedDict
 
-import psutil
-
 from reknit.core.settings.settings import usable_cores
 from reknit.worker.state.available_memory import free_memory
+
+from .procfs import resident_bytes
 
 _PRESSURE = Path("/proc/pressure")
 
@@ -54,7 +54,7 @@ def figures(pids: Collection[int], disk: Disk, limit: int) -> Figures:
     """Look at the node now; `limit`: bytes that its workers may take together, 0 for any."""
     free = free_memory()
     if limit:
-        free = min(free, max(limit - sum(map(_resident, pids)), 1))  # 0 would say that nothing is known
+        free = min(free, max(limit - sum(map(resident_bytes, pids)), 1))  # 0 would say that nothing is known
     return Figures(load=os.getloadavg()[0], memory_free=free, disk_free=disk.free, pressure=pressure())
 
 
@@ -75,10 +75,3 @@ def pressure(folder: Path = _PRESSURE) -> dict[str, float]:
         if words and words[0].startswith("avg10="):
             found[what] = float(words[0].removeprefix("avg10=")) / 100
     return found
-
-
-def _resident(pid: int) -> int:
-    try:
-        return int(psutil.Process(pid).memory_info().rss)
-    except psutil.Error:
-        return 0

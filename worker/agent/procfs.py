@@ -61,6 +61,20 @@ def is_doomed(pid: int) -> bool:
     return is_ending(pid)
 
 
+def handles_signal(pid: int, number: int) -> bool:
+    """Return whether a process catches or blocks a signal, so that the signal does not terminate it."""
+    masks = [
+        line for line in _read(_PROC / str(pid) / "status").splitlines() if line.startswith(("SigCgt:", "SigBlk:"))
+    ]
+    return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in masks)
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the resident memory of a process, or 0 if it has exited."""
+    fields = _read(_PROC / str(pid) / "statm").split()
+    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+
+
 def look(pid: int) -> Look | None:
     """Return the state of a process's main thread, None if it is gone."""
     text = _read(f"{_PROC}/{pid}/status")

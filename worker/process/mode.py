@@ -6,15 +6,25 @@ into ring mode's API converts that rank into a ring worker.
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import Callable
 
+from reknit.core.errors import UsageError
+from reknit.core.settings.child_process_env import RANK
+
 _convert: Callable[[str], None] | None = None
+_rank_pid = 0
+
+
+class MixedModesError(UsageError):
+    """The script uses ring mode's API in a process that cannot become a ring worker."""
 
 
 def on_select_ring(convert: Callable[[str], None]) -> None:
     """Register the function that converts this rank into a ring worker."""
-    global _convert  # noqa: PLW0603 - A process has one mode.
-    _convert = convert
+    global _convert, _rank_pid
+    _convert, _rank_pid = convert, os.getpid()
 
 
 def select_ring(reason: str) -> None:
@@ -26,9 +36,14 @@ def select_ring(reason: str) -> None:
         reason: What the script did, for messages. For example, ``"called reknit.join()"``.
 
     Raises:
-        UsageError: If the job or this process already uses restart mode.
+        MixedModesError: If the script has initialized a process group, or if the caller is not the main thread of the
+            process that ``reknit run`` started.
     """
-    global _convert  # noqa: PLW0603 - A process has one mode.
-    if _convert is not None:
-        _convert(reason)
-        _convert = None
+    if RANK not in os.environ:
+        return
+    if _convert is None or os.getpid() != _rank_pid or threading.current_thread() is not threading.main_thread():
+        raise MixedModesError(
+            f"the script {reason} outside the main thread of the process that `reknit run` started",
+            hint="start the Python script directly, without --no-python, and use ring mode's API in its main thread",
+        )
+    _convert(reason)

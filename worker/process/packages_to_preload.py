@@ -1,7 +1,6 @@
 """Which installed packages a script imports, for the process that the next worker is forked from.
 
     begin()         before anything is done for the script
-    served()        before its first line: what libraries have got of ours by now, each worker gives them
     keep(file)      once it has come to its steps
     read(file)      the agent: what can be loaded ahead of time
 
@@ -13,8 +12,9 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import FunctionType, ModuleType
 
@@ -28,8 +28,8 @@ from .script_snapshot import is_the_users
 
 _before: dict[str, str] = {}
 _loaded: frozenset[str] = frozenset()
-_served: frozenset[str] = frozenset()
 _OURS = "reknit."
+_NEVER_PRELOADED = ("reknit.transformers", "reknit.lightning")  # Importing them configures the worker.
 
 
 class Imports(msgspec.Struct, frozen=True):
@@ -40,19 +40,63 @@ class Imports(msgspec.Struct, frozen=True):
     taken: tuple[str, ...]  # packages that have taken something of ours by a library's name, and so are not as they are
     argv: tuple[str, ...]  # sys.argv
     environment: dict[str, str]  # variables that have changed since the start of the process -> digest of the value now
+    native: dict[str, str] = {}
+    """Extension module -> `environment_digest` at its import. Native code can read variables unobserved."""
+
+
+class _ImportRecorder:
+    """A meta path finder that finds nothing, and records when each module was first imported."""
+
+    def __init__(self, rank_variables: Iterable[str], is_distributed: Callable[[], bool]) -> None:
+        self.rank_variables = tuple(rank_variables)
+        self.environments: dict[str, str] = {}  # Module -> `environment_digest`, in import order.
+        self.startup_packages: set[str] = set()
+        self._is_distributed = is_distributed
+        self._base = dict(os.environb)
+
+    def find_spec(self, name: str, _path: object = None, _target: object = None) -> None:
+        self.environments.setdefault(name, environment_digest(self._base))
+        if "." not in name and not self._is_distributed():
+            self.startup_packages.add(name)
+
+
+_recorder: _ImportRecorder | None = None
+
+
+def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[[], bool]) -> None:
+    """Record the imports of a rank, so that `keep` only lists what can be preloaded without a visible effect.
+
+    Packages that the script first imports after it has created a process group are not listed, because they may be
+    imported conditionally, and loading them earlier would reorder their side effects.
+
+    Args:
+        rank_variables: The environment variables that differ between ranks or attempts.
+        is_distributed: Returns whether the script has created a process group.
+    """
+    global _recorder  # noqa: PLW0603 - A process runs one script.
+    _recorder = _ImportRecorder(rank_variables, is_distributed)
+    sys.meta_path.insert(0, _recorder)
+
+
+def stop_recording() -> None:
+    """Undo `record_import_order`."""
+    global _recorder  # noqa: PLW0603 - A process runs one script.
+    # Another thread may be iterating over the list, so it is replaced rather than changed.
+    sys.meta_path = [finder for finder in sys.meta_path if finder is not _recorder]
+    _recorder = None
+
+
+def environment_digest(base: Mapping[bytes, bytes]) -> str:
+    """Return a digest of the differences between the current environment and `base`; empty if there are none."""
+    changes = dict(os.environb).items() ^ base.items()
+    changed = sorted({(name, os.environb.get(name, b"\0")) for name, _ in changes})
+    return hashlib.sha256(repr(changed).encode()).hexdigest()[:16] if changed else ""
 
 
 def begin() -> None:
     """Remember what is loaded, and the environment."""
-    global _before, _loaded, _served  # noqa: PLW0603  # a process has one of each
+    global _before, _loaded  # a process has one of each
     _before, _loaded = dict(os.environ), frozenset(sys.modules)
-    _served = _loaded
-
-
-def served() -> None:
-    """Remember who may have something of ours: `from accelerate import Accelerator` gives another one now."""
-    global _served  # noqa: PLW0603  # as above
-    _served = frozenset(sys.modules)
 
 
 def keep_with_script(sources: str) -> dict[str, str]:
@@ -68,18 +112,36 @@ def keep(file: Path) -> None:
     if not _loaded or file.exists():
         return
     names = tuple(name for name, module in list(sys.modules.items()) if name not in _loaded and installed(name, module))
+    names = tuple(name for name in names if name not in _NEVER_PRELOADED)
     own = tuple(dict.fromkeys(name.partition(".")[0] for name in of_the_user(dict(sys.modules))))
-    new = [(name, sys.modules[name]) for name in names if name not in _served]
+    new = [(name, sys.modules[name]) for name in names]
     taken = tuple(dict.fromkeys(name.partition(".")[0] for name, module in new if _has_ours(module)))
     now = dict(os.environ)
     changed = {
         name: digest(now.get(name)) for name in _before.keys() | now.keys() if _before.get(name) != now.get(name)
     }
+    imports = Imports(names, own, taken, tuple(sys.argv), changed)
+    if _recorder is not None:
+        imports = _as_recorded(imports, _recorder)
+        stop_recording()
     draft = file.with_name(f"{file.name}.{os.getpid()}")
     with suppress(OSError):  # a full disk: then the next worker imports for itself
-        draft.write_bytes(msgpack_codec.encode(Imports(names, own, taken, tuple(sys.argv), changed)))
+        draft.write_bytes(msgpack_codec.encode(imports))
         draft.rename(file)
     draft.unlink(missing_ok=True)
+
+
+def _as_recorded(imports: Imports, recorder: _ImportRecorder) -> Imports:
+    installed_modules, environments = set(imports.modules), dict(recorder.environments)
+    ordered = [name for name in environments if name in installed_modules]
+    extensions = [name for name in ordered if str(sys.modules[name].__file__).endswith(tuple(EXTENSION_SUFFIXES))]
+    return msgspec.structs.replace(
+        imports,
+        modules=tuple(name for name in ordered if name.partition(".")[0] in recorder.startup_packages),
+        taken=(),
+        environment=imports.environment | dict.fromkeys(recorder.rank_variables, "differs between ranks"),
+        native={name: environments[name] for name in extensions},
+    )
 
 
 def beside(sources: str) -> Path:

@@ -30,7 +30,7 @@ class Live(Protocol):
 
 
 _current: Live | None = None
-_trained = _let_go = _asked = False
+_joined = _trained = _let_go = _asked = False
 
 
 def current() -> Live | None:
@@ -40,8 +40,14 @@ def current() -> Live | None:
 
 def become(session: Live | None) -> None:
     """Set (or clear) the process's session."""
-    global _current  # noqa: PLW0603 - one session a process, by design: the ring has one member here
+    global _current, _joined  # noqa: PLW0603 - one session a process, by design: the ring has one member here
     _current = session
+    _joined = _joined or session is not None
+
+
+def ever_joined() -> bool:
+    """Return whether this process has joined the ring or taken a lease."""
+    return _joined
 
 
 def trained() -> bool:

@@ -1,46 +1,47 @@
-"""A worker process from its fork to the last line of the user's script: as if `python script args…` had been typed.
+"""The life of a ring worker's process, from its fork to its exit.
 
-The agent's forkserver calls `main`. Whatever the script could see of that is put right first: process group, standard
-streams, signals, environment, `sys.argv`, `sys.path`, and multiprocessing's idea that this is somebody's child.
+With ``--ring``, or once the job is known to be in ring mode, the agent's forkserver calls ``main``. Otherwise the
+process starts as a rank, and ``worker/restart/rank_process.py`` calls ``become_ring_worker`` and ``finish``.
 """
 
 from __future__ import annotations
 
 import atexit
+import ctypes
 import faulthandler
 import gc
 import hashlib
 import importlib
 import io
-import multiprocessing
 import os
-import runpy
 import signal
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from multiprocessing import forkserver, process
 from multiprocessing.connection import Connection
 from pathlib import Path
-from types import TracebackType
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from reknit.core import process_title
-from reknit.core.errors import ReknitError
+from reknit.core.errors import ReknitError, UsageError
 from reknit.core.prctl import die_with_parent
 from reknit.core.settings.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
 from reknit.worker.joining import cpu_priority
-from reknit.worker.process import packages_to_preload, script_snapshot, sigterm
+from reknit.worker.process import packages_to_preload, script_runner, script_snapshot, sigterm
 from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, one_line
+from reknit.worker.process.foreign_launcher_env import strays
 from reknit.worker.process.liveness_lock import Lifeline, hold_as_worker
 
 from . import current_session
 
 _REPORT_SECONDS = 3.0
-_MAIN_PROCESS: type = type(multiprocessing.current_process())
-"""What the main process of a program is, as the forkserver sees it that loads this file; the name itself is private."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # Parameters of mallopt(3).
+_USE_RESTART_MODE = (
+    "restart mode runs any torchrun script: start it without --ring, and without importing reknit.transformers or "
+    "reknit.lightning"
+)
 _TERMINATED = 128 + signal.SIGTERM
 
 
@@ -64,18 +65,48 @@ def main(order: Order, stdout: Connection, stderr: Connection) -> NoReturn:
     die_with_parent(os.getppid())
     if order.behind:
         cpu_priority.begin()
+    script_runner.become_main_process()
+    script_runner.reseed()
+    become_ring_worker(order, stdout, stderr)
+    context = from_env(WORKER, WorkerContext)
+    process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
+    seed_generators(context)
+    _take_sources()
+    packages_to_preload.begin()
+    if context.ring:
+        importlib.import_module("reknit.worker.frameworks.substitution").install()
+    finish(script_runner.run(order.script, order.args, module=order.module), must_join=context.ring)
+
+
+def become_ring_worker(order: Order, stdout: Connection, stderr: Connection) -> None:
+    """Set up the streams, signals, environment and threads of a ring worker. Must be called in the main thread."""
     if order.lifeline is not None:
-        with suppress(OSError):  # then our death is noticed a little later
+        with suppress(OSError):  # The agent then notices the death of this process a little later.
             hold_as_worker(order.lifeline)
     _take_streams(stdout, stderr)
     _take_signals()
     _take_environment(order)
-    context = from_env(WORKER, WorkerContext)
-    process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
-    _be_the_main_process()
     _take_threads(order.threads)
-    _take_chance(context)
-    code = _run(order)
+    _keep_freed_memory()
+
+
+def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
+    """Report how the script of a ring worker ended, and exit.
+
+    Args:
+        error: The exception that ended the script, if any.
+        must_join: Whether it is an error if the script never used the ring.
+    """
+    unused = must_join and not current_session.ever_joined() and not current_session.was_asked_to_leave()
+    if unused and (error is None or (isinstance(error, SystemExit) and not error.code)):
+        error = UsageError("ring mode was selected, but the script never joined the ring", hint=_USE_RESTART_MODE)
+    elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
+        error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
+    # After an interruption the run was stopped, and the script has nothing left to do.
+    code = 0 if isinstance(error, Interrupted) else script_runner.report(error)
+    sys.stderr.flush()
+    if error is not None and is_the_scripts(error):
+        _try_to_report(error)
     _leave(code)
 
 
@@ -103,38 +134,6 @@ def _flush(current: current_session.Live) -> None:
         current.bus.close(_REPORT_SECONDS)
 
 
-def _run(order: Order) -> int:
-    """Run the script as `__main__` and return its exit status, as the interpreter would."""
-    sys.argv = [order.script, *order.args]
-    try:
-        sys.path.insert(0, str(Path.cwd() if order.module else Path(order.script).resolve().parent))
-        _take_sources()
-        packages_to_preload.begin()
-        if from_env(WORKER, WorkerContext).ring:
-            importlib.import_module("reknit.worker.frameworks.substitution").install()
-        packages_to_preload.served()
-        _as_typed(order)
-    except SystemExit as error:
-        return _status(error)
-    except Interrupted:
-        return 0  # the run was stopped, and the script has nothing to do after that
-    except BaseException as error:  # noqa: BLE001  # whatever it is, it ended the script and must be told
-        error.with_traceback(_users_frames(error.__traceback__))
-        sys.excepthook(type(error), error, error.__traceback__)
-        sys.stderr.flush()
-        if is_the_scripts(error):
-            _try_to_report(error)
-        return 1
-    return 0
-
-
-def _as_typed(order: Order) -> None:
-    if order.module:
-        runpy.run_module(order.script, run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(order.script, run_name="__main__")
-
-
 def _take_sources() -> None:
     """Run what the others run, also if somebody has edited it since."""
     file = from_env(WORKER, WorkerContext).sources
@@ -149,27 +148,6 @@ def _try_to_report(error: BaseException) -> None:
         report_failure(error)
     except Exception as second:  # noqa: BLE001  # it must not hide the script's own error
         print(f"reknit: the failure could not be reported: {one_line(second)}", file=sys.stderr)  # noqa: T201
-
-
-def _users_frames(frames: TracebackType | None) -> TracebackType | None:
-    """Drop the frames that only led to the script: this file's and runpy's."""
-    first = frames
-    while first is not None:
-        name = first.tb_frame.f_code.co_filename
-        if name != __file__ and "runpy" not in name:
-            return first
-        first = first.tb_next
-    # a SyntaxError has no frame in the script; its text names the line
-    return None
-
-
-def _status(error: SystemExit) -> int:
-    if error.code is None:
-        return 0
-    if isinstance(error.code, int):
-        return error.code & 0xFF
-    print(error.code, file=sys.stderr)  # noqa: T201
-    return 1
 
 
 def _leave(code: int) -> NoReturn:
@@ -256,43 +234,41 @@ def _drain() -> None:
 def _take_environment(order: Order) -> None:
     os.environ.pop(AGENT, None)
     os.environ.pop(ENDPOINT, None)
+    for name in strays(os.environ):
+        del os.environ[name]
     os.environ[WORKER] = order.context
 
 
 def _take_threads(number: int) -> None:
-    """Set torch's intra-op threads: before the script runs, and so the same in all workers."""
+    """Set torch's intra-op threads: results are only bitwise identical if all workers use the same number."""
+    os.environ["OMP_NUM_THREADS"] = str(number)
     torch = sys.modules.get("torch")
     # libraries that were loaded under OMP_NUM_THREADS have it right already, and setting it starts a pool at once
     if torch is not None and torch.get_num_threads() != number:
         torch.set_num_threads(number)
 
 
-def _take_chance(context: WorkerContext) -> None:
-    """What a script draws without a seed of its own: the same in all workers of a run, in late ones and after a resume.
+def _keep_freed_memory() -> None:
+    """Stop glibc from returning large activations to the kernel after each use, which costs a fifth of a step."""
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    for variable, parameter, value in (
+        ("MALLOC_MMAP_THRESHOLD_", _M_MMAP_THRESHOLD, 32 << 20),
+        ("MALLOC_TRIM_THRESHOLD_", _M_TRIM_THRESHOLD, -1),
+    ):
+        if mallopt is not None and variable not in os.environ:
+            mallopt(parameter, value)
 
-    Else an unseeded `random_split` would give each of them other samples to train on, and a resume the test's.
+
+def seed_generators(context: WorkerContext) -> None:
+    """Seed Python, NumPy and torch identically in all processes, if ``--seed`` or ``--ring`` asks for that.
+
+    Without a seed, a call such as ``random_split`` would give each ring worker different samples.
     """
-    if "torch" in sys.modules:
-        batches = importlib.import_module("reknit.worker.data.batches")
-        unseeded = f"{context.job}/{context.first_run or context.run}"
-        root = unseeded if context.seed < 0 else f"seed/{context.seed}"
-        seed = hashlib.sha256(root.encode()).digest()[:8]
-        batches.seed_all(int.from_bytes(seed) >> 1)
-
-
-def _be_the_main_process() -> None:
-    """Let multiprocessing, and who asks it, take this process for the one that was typed.
-
-    Otherwise the script's default start method would be `forkserver`, its logs would say `w0-1` for MainProcess, and a
-    forkserver of its own would be the agent's, whose children are not ours and would outlive us.
-    """
-    multiprocessing.set_start_method(None, force=True)
-    main = _MAIN_PROCESS()
-    # the agent's folder for sockets: its path is short enough, and it is removed however this process ends
-    main._config["tempdir"] = process.current_process()._config.get("tempdir")  # type: ignore[attr-defined]  # noqa: SLF001
-    vars(process).update(_current_process=main, _parent_process=None)
-    server: Any = vars(forkserver)["_forkserver"]
-    if server._forkserver_alive_fd is not None:  # noqa: SLF001
-        os.close(server._forkserver_alive_fd)  # noqa: SLF001
-    server._forkserver_alive_fd = server._forkserver_address = server._inherited_fds = None  # noqa: SLF001
-    server._preload_modules = ["__main__"]  # noqa: SLF001
+    if context.seed >= 0:
+        root = f"seed/{context.seed}"
+    elif context.mode == "ring" and "torch" in sys.modules:
+        root = f"{context.job}/{context.first_run or context.run}"
+    else:
+        return
+    seed = hashlib.sha256(root.encode()).digest()[:8]
+    importlib.import_module("reknit.worker.data.batches").seed_all(int.from_bytes(seed) >> 1)

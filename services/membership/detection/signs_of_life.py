@@ -67,6 +67,7 @@ def hear(record: Record, sight: Sight, pulse: WorkerPulse | NodePulse, now: floa
             reports = layered(reports).put(pulse.node, (now, None if pulse.sick else pulse.silent))
         elif pulse.node in reports:
             reports = layered(reports).without(pulse.node)
+        sight = _with_stalls(sight, pulse)
     elif (known := record.workers.get(pulse.worker)) is not None and known.incarnation == pulse.incarnation:
         key = pulse.worker  # else it is not in yet, or these are the last words of an earlier life
         pulses, working = layered(pulses).put(key, pulse), _working(working, pulse, now)
@@ -86,6 +87,13 @@ def hear(record: Record, sight: Sight, pulse: WorkerPulse | NodePulse, now: floa
         rtt=rtt,
         reports=reports,
     )
+
+
+def _with_stalls(sight: Sight, pulse: NodePulse) -> Sight:
+    stalls = {(rank.worker, rank.incarnation): rank.stall for rank in pulse.ranks if rank.stall is not None}
+    if not stalls and not sight.stalls.get(pulse.node):
+        return sight
+    return dataclasses.replace(sight, stalls=layered(sight.stalls).put(pulse.node, stalls))
 
 
 def _working(
@@ -125,6 +133,8 @@ def notice(record: Record, sight: Sight, event: Event, now: float) -> Sight:
 
 
 def _new_world(record: Record, sight: Sight, event: WorldChanged, now: float) -> Sight:
+    if event.mode == "restart":
+        return dataclasses.replace(trace_of_change.begun(sight, event), world_at=now)
     if record.world is not event:
         return sight
     streams = dict(sight.streams)

@@ -154,7 +154,7 @@ def _with_workers_of(record: Record, node: str, seq: int) -> Record:
 def _node_left(record: Record, event: AgentLeft) -> Record:
     node = record.nodes.get(event.node)
     going = [life for life, where in record.living.items() if where == event.node]
-    if lifecycle.is_old_news(event, node.seq if node is not None else -1, lives=bool(going)):
+    if lifecycle.is_old_news(event, node.seq if node is not None else -1, lives=bool(going) and record.mode == "ring"):
         return record
     if node is not None:
         left = dataclasses.replace(node, left=True, lost=event.reason == LOST)
@@ -198,7 +198,7 @@ def _world(record: Record, event: WorldChanged, seq: int) -> Record:
         return dataclasses.replace(record, world_seq=max(seq, record.world_seq))
     before = record.members
     record = dataclasses.replace(record, generation=event.generation, world_seq=seq)
-    if event.run != record.run:
+    if event.run != record.run or event.mode == "restart":
         return record
     record = _count_break(record, event)
     now = {(m.worker, m.incarnation) for m in event.members}

@@ -49,7 +49,7 @@ def read(record: Record, event: Event, seq: int) -> Record:  # noqa: C901, PLR09
             return _dying(record, event)
         case WorkerExited() if record.open:
             return _exited(record, event)
-        case WorkerFailed() if record.open:
+        case WorkerFailed() if record.open and event.rank < 0:
             return _failed(record, event)
         case WorkerLeasing() if record.open:
             life = {(event.worker, event.incarnation)}
@@ -161,6 +161,7 @@ def _exited(record: Record, event: WorkerExited) -> Record:
     polite = (
         event.expected
         or asked
+        or record.mode != "ring"  # Restart mode counts one failure per attempt, not one per process.
         or (event.code == 0 and not registered)  # a script that never joined the ring and ended well
         or (before is not None and (before.how in ("finished", "left") or before.evidence.source == "audit"))
     )

@@ -109,25 +109,33 @@ def failed(
     damper = dataclasses.replace(damper, failures=(*kept, (at, text)), failed=damper.failed + 1)
     others = max((_recent(d, at) for name, d in dampers.items() if name != node), default=0)
     if not alone and len(damper.failures) >= FAILURES and others <= OTHERS_SHARE * len(damper.failures):
-        damper = _quarantined(damper, at, text)
+        span = _span(at - damper.failures[0][0])
+        damper = _quarantined(
+            damper, at, f"{len(damper.failures)} of its workers failed within {span}, the last: {text}"
+        )
     return {**dampers, node: damper}
+
+
+def quarantine(dampers: Mapping[str, Damper], node: str, at: float, reason: str) -> Mapping[str, Damper]:
+    """Quarantine a node regardless of its number of failures, and return all dampers."""
+    damper = dampers.get(node, Damper())
+    return {**dampers, node: _quarantined(dataclasses.replace(damper, failed=damper.failed + 1), at, reason)}
 
 
 def _recent(damper: Damper, at: float) -> int:
     return sum(at - when < WINDOW for when, _ in damper.failures)
 
 
-def _quarantined(damper: Damper, at: float, text: str) -> Damper:
+def _quarantined(damper: Damper, at: float, reason: str) -> Damper:
     served = max(0.0, at - damper.quarantined_until) if damper.quarantines else 0.0
     number = max(0, damper.quarantines - int(served // PEACE)) + 1
     seconds = quarantine_of(number)
-    span = _span(at - damper.failures[0][0])
     return dataclasses.replace(
         damper,
         failures=(),  # counted; it begins anew afterwards
         quarantines=number,
         quarantined_until=at + seconds,
-        why=f"{len(damper.failures)} of its workers failed within {span}, the last: {text}",
+        why=reason,
     )
 
 

@@ -23,12 +23,14 @@ from reknit.core.events import (
     Member,
     Mode,
     RingBroken,
+    Stall,
     Terms,
     WorkerPulse,
     WorldChanged,
 )
 from reknit.core.run import lifecycle
 
+from .attempts import Attempts
 from .damping import Damper
 from .linkage import Linkage
 from .phi import Window
@@ -143,6 +145,7 @@ class Record:
 
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
+    attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used outside ring mode.
     over: JobFinished | None = None
     terms: Terms | None = None  # of the first worker that was let in; all others are compared with it
     content: Content = dataclasses.field(default_factory=Content)
@@ -297,6 +300,8 @@ class Sight:
     """Node -> node -> round trip in milliseconds, more over a thin line; from the first one's newest heartbeat."""
     reports: Mapping[str, tuple[float, tuple[str, ...] | None]] = dataclasses.field(default_factory=dict)
     """Node -> when it said last whom it gets no answer from, and whom, None: it is sick; only of who misses some."""
+    stalls: Mapping[str, Mapping[Life, Stall]] = dataclasses.field(default_factory=dict)
+    """Node -> its stalled ranks, from its latest heartbeat (restart mode)."""
     heard: float = 0.0  # last heartbeat of anybody
     world_at: float = -1e9
     breaks_since: float | None = None

@@ -109,4 +109,4 @@ def targets(record: Record) -> dict[str, int]:
         for name, most in rooms.items():
             own = record.nodes[name].room or most
             rooms[name] = own if most is None or own is None else min(most, own)
-    return host_list_check.spread(record.scaled + record.spec.spares, rooms)
+    return host_list_check.spread(record.scaled + (record.spec.spares if record.mode == "ring" else 0), rooms)

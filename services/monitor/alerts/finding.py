@@ -22,3 +22,4 @@ class Finding:
     release: float = 0.0  # seconds it must be false without a break before it is cleared
     remedy: Remedy = ""  # the suggestion, where the cluster can do it, as an alert has it
     target: str = ""  # whom the remedy is for
+    details: str = ""  # Further lines, such as a Python stack.

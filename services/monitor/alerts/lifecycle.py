@@ -22,7 +22,7 @@ FLAP_WINDOW = 600.0
 FREE_FLAPS = 2  # raisings in the window that cost nothing; each further one doubles the release
 FIRST_DAMPING = 10.0
 MOST_DAMPING = 300.0
-_TOLD = ("alert", "subject", "severity", "reason", "suggestion", "remedy", "target")
+_TOLD = ("alert", "subject", "severity", "reason", "suggestion", "remedy", "target", "details")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ def weigh(
         wait = max(releases[key], damping(raisings.get(key, ())))
         if status.finished is not None or now - since >= wait:
             over = f"over: {raised[key].reason}"
-            out.append(_out(job, structs.replace(raised[key], state="cleared", reason=over, suggestion="")))
+            out.append(_out(job, structs.replace(raised[key], state="cleared", reason=over, suggestion="", details="")))
     new, asked = not_on_the_way(out, book.asked, now)
     for alert in (ask.event for ask in new if isinstance(ask.event, Alert) and ask.event.state == "raised"):
         raisings[alert.alert, alert.subject] = (*raisings.get((alert.alert, alert.subject), ()), now)

@@ -58,7 +58,7 @@ class History:
     checkpoints: tuple[tuple[float, CheckpointCommitted], ...] = ()
     earlier: tuple[Run, ...] = ()
 
-    def see(
+    def see(  # noqa: PLR0911 - One case per event type.
         self, event: Event, before: Status, after: Status, *, time: float, trace: str = "", source: str = ""
     ) -> History:
         """Take in one event of the log; `before` and `after`: the job's status without it and with it."""
@@ -66,6 +66,10 @@ class History:
         if after.run != before.run:
             earlier = (*self.earlier, self.in_short(before))[-MOST_RUNS:] if before.run else self.earlier
             history = History(began=time, earlier=earlier, checkpoints=self.checkpoints)
+        if before.mode != after.mode == "ring":  # The ranks that were started before never trained.
+            history = History(began=history.began, earlier=history.earlier, checkpoints=history.checkpoints)
+        if isinstance(event, WorldChanged) and event.mode == "restart" and after.mode == "ring":
+            return history
         changes = history.changes.see(event, time, trace, source, after.committed)
         history = dataclasses.replace(history, newest=max(history.newest, time), changes=changes)
         match event:

@@ -184,6 +184,8 @@ def _kind(event: WorldChanged, before: Change | None) -> Kind:
         return "ended"
     if event.status == "paused":
         return "paused" if before is not None and before.kind != "waits" else "waits"
+    if event.mode == "restart" and event.removed:
+        return "lost"
     if before is None or before.size == 0:
         return "began"
     if event.removed:

@@ -33,5 +33,6 @@ class Notice:
             "severity": alert.severity,
             "reason": alert.reason,
             "suggestion": alert.suggestion,
+            "details": alert.details,
             "since": self.since,
         }

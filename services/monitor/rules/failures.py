@@ -12,10 +12,20 @@ from reknit.services.monitor.view import View
 from .rule import Rule
 
 NEARLY_SPENT = 0.8
+RECOVERED_AFTER = 10.0  # Seconds for which restarted ranks must run before their failure alert is cleared.
 
 
-def failed(view: View, _now: float) -> Iterable[Finding]:
-    """The user's script raised in a worker, and the worker is not back."""
+def failed(view: View, now: float) -> Iterable[Finding]:
+    """The user's script raised in a worker, and the worker is not back. In restart mode, a rank failed recently."""
+    status = view.status
+    if status.mode != "ring":
+        failure, world = status.failure, status.world
+        if failure is None or world is None or status.state in ("completed", "stopped"):
+            return
+        restarted = world.status == "running" and all(m.incarnation != failure.incarnation for m in world.members)
+        if not restarted or (failure.worker in world.removed and now - status.began < RECOVERED_AFTER):
+            yield Finding("worker-failed", failure.worker, "warning", failure.error, details=failure.traceback)
+        return
     for name, event in view.incidents.failed.items():
         where = f" in step {event.step}" if event.step >= 0 else ""
         slot = f", slot {event.slot}" if event.slot >= 0 else ""

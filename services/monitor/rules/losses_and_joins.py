@@ -88,6 +88,8 @@ def paused(view: View, _now: float) -> Iterable[Finding]:
     """
     world, status = view.status.world, view.status
     if world is not None and world.status == "paused" and status.finished is None and not status.interrupted:
+        if world.mode == "restart" and not world.awaiting:
+            return  # The ranks are being stopped for a restart.
         reason = f"paused: waiting for {world.awaiting}" if world.awaiting else f"paused: {world.reason}"
         if status.lost:
             # a node that was lost long ago is no reason to alarm while the others leave as they were asked to

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit.core.run.hangs import find_hang
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
 
@@ -54,6 +55,22 @@ def waited_for(view: View, now: float) -> Iterable[Finding] | None:
     # all workers are in the script's own code between two steps: nobody waits for anybody
     between_steps = bool(pulses) and all(p.phase == "user" for p in pulses)
     return findings or _nobody_moves(view, now, limit, between_steps=between_steps)
+
+
+def hung_rank(view: View, now: float) -> Iterable[Finding]:
+    """Restart mode: ranks have waited in a collective for longer than `--hang-alert-after`."""
+    status = view.status
+    if status.spec is None or status.world is None or status.world.mode != "restart":
+        return ()
+    stalls = {(pulse.worker, pulse.incarnation): pulse.stall for pulse in view.fresh(now)}
+    members = status.world.members
+    hang = find_hang([stalls.get((m.worker, m.incarnation)) for m in members], status.spec.hang_alert_after)
+    if hang is None:
+        return ()
+    suggestion = "a long evaluation or save looks the same; to restart hung jobs automatically, set --stuck-after"
+    return [
+        Finding("rank-hung", members[hang.rank].worker, "warning", hang.description, suggestion, details=hang.stack)
+    ]
 
 
 def _todo(phase: str) -> str:
@@ -105,5 +122,6 @@ def _limit(view: View) -> float:
 RULES = (
     Rule(("worker-stuck",), frozen, ends=True),
     Rule(("no-progress",), waited_for),
+    Rule(("rank-hung",), hung_rank, ends=True, hears=0.0),
     Rule(("evaluation-stuck",), evaluates, ends=True, hears=0.0),
 )

@@ -7,7 +7,7 @@ from typing import Any
 from reknit.core.leases import progress as leases
 from reknit.core.status.describe_worker_counts import in_words
 from reknit.core.status.json_report import inexact_in_words
-from reknit.core.wording import sized, some
+from reknit.core.wording import counted, sized, some
 
 WORKER = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 ALERT = ("severity", "alert", "about", "reason")
@@ -20,7 +20,10 @@ def about(told: dict[str, Any]) -> list[tuple[str, str]]:
         ("job", f"{told['job']}  ({told['script'] or 'no run'})"),
         ("state", told["state"] + (f": {told['reason']}" if told["reason"] else "")),
     ]
-    if told["world"]["generation"] or not told["leases"]:
+    if told["mode"] != "ring":
+        lines.append(("mode", f"restart, {counted(world['restarts'], 'restart')} so far"))
+        lines += [("failed", told["failure"]["error"])] if told["failure"] else []
+    elif told["world"]["generation"] or not told["leases"]:
         lines.append(("steps", "  ".join(_progress(told, progress))))
     lines += [("shards", line) for line in leases.in_words(told["leases"])]
     if world["generation"]:
@@ -41,8 +44,6 @@ def about(told: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _progress(told: dict[str, Any], progress: dict[str, Any]) -> list[str]:
-    if told["mode"] != "ring":
-        return ["not tracked in restart mode"]
     said = [f"{progress['committed']}" + (f" of {progress['steps']}" if progress["steps"] else "")]
     if progress["loss"] is not None:
         said.append(f"loss {progress['loss']:.4g}")
@@ -61,9 +62,7 @@ def workers(told: dict[str, Any]) -> list[tuple[object, ...]]:
             w["node"],
             w["pid"] or "",
             w["state"],
-            w.get("phase", ""),
-            w.get("step", ""),
-            w.get("slots", ""),
+            *(w.get(column, "") if told["mode"] == "ring" else "" for column in ("phase", "step", "slots")),
             f"{w['rss'] / 2**20:.0f} MiB" if w.get("rss") else "",
             w["stuck"] or w["note"],
         )

@@ -18,6 +18,7 @@ from reknit.core.events import (
     JobStopAsked,
     JobSubmitted,
     Member,
+    ModeSelected,
     WorkerCaughtUp,
     WorkerDying,
     WorkerExited,
@@ -26,7 +27,7 @@ from reknit.core.events import (
     kind_of,
 )
 
-_HOLDS = JobScaled | HostsListed | JobStopAsked
+_HOLDS = JobScaled | HostsListed | JobStopAsked | ModeSelected
 """Wishes that hold until there is another one."""
 
 
@@ -61,7 +62,7 @@ def remember(known: Remembered, event: Event) -> Remembered:  # noqa: PLR0911 - 
             return dataclasses.replace(known, registered={**known.registered, worker: event})
         case WorkerExited() | WorkerDying():
             return dataclasses.replace(known, ended={**known.ended, event.worker: event})
-        case JobScaled() | HostsListed() | JobStopAsked() if known.spec is not None:
+        case JobScaled() | HostsListed() | JobStopAsked() | ModeSelected() if known.spec is not None:
             return dataclasses.replace(known, wishes={**known.wishes, kind_of(event): event})
     return known
 

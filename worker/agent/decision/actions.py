@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from reknit.core.events import Event
+from reknit.core.events import Event, WorldChanged
 
 from .state import State
 
@@ -21,8 +21,16 @@ class Fork:
 
 
 @dataclass(frozen=True, slots=True)
+class StartRanks:
+    """Start the script in the node's idle processes."""
+
+    world: WorldChanged
+    serve_store: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class AskToLeave:
-    """SIGTERM to the worker process alone: its own children still have to serve it."""
+    """Ask a process to exit: a ring worker with SIGTERM, and a rank's process group with the node's stop signal."""
 
     worker: str
 
@@ -64,7 +72,7 @@ class End:
     last_words: str = ""
 
 
-Action = Fork | AskToLeave | Kill | Watch | Post | Say | End
+Action = Fork | StartRanks | AskToLeave | Kill | Watch | Post | Say | End
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from reknit.core.events import (
     JobScaled,
     JobStopAsked,
     JobSubmitted,
+    ModeSelected,
     NodeHeld,
     TargetsSet,
     WorkerFailed,
@@ -27,10 +28,10 @@ from reknit.core.events import (
     WorldChanged,
 )
 
-from . import exits, membership_events, proactive_replacement, shutdown, starts_in_quarantine
+from . import exits, membership_events, proactive_replacement, ranks, shutdown, starts_in_quarantine
 from .actions import Action, Decision, Fork, Post, Say
 from .detect_stopped_process import follow
-from .inputs import Began, Dying, Exited, Forked, ForkFailed, Heard, Input, Signalled, Ticked
+from .inputs import Began, Dying, Exited, Forked, ForkFailed, Heard, Input, Preloaded, Selected, Signalled, Ticked
 from .state import Place, State
 
 _AS_ASKED = "as asked"
@@ -44,7 +45,13 @@ def decide(state: State, told: Input) -> Decision:
     if state.mode == "ended":
         return Decision(state)
     decision = _dispatch(state, told)
-    for rule in (proactive_replacement.follow, starts_in_quarantine.released, _fork_due, shutdown.over):
+    for rule in (
+        ranks.reconcile,
+        proactive_replacement.follow,
+        starts_in_quarantine.released,
+        _fork_due,
+        shutdown.over,
+    ):
         if decision.state.mode != "ended":
             decision = rule(decision.state, told.now).onto(decision.do)
     return decision
@@ -54,6 +61,12 @@ def _dispatch(state: State, told: Input) -> Decision:
     match told:
         case Dying():
             decision = exits.on_dying(state, told)
+        case Exited() if ranks.manages(state, told.worker):
+            decision = ranks.on_exit(state, told)
+        case Selected():
+            decision = ranks.on_selected(state, told, told.now)
+        case Preloaded():
+            decision = ranks.on_preloaded(state, told.now)
         case Exited():
             decision = exits.on_exit(state, told)
         case Heard():
@@ -77,6 +90,12 @@ def _heard(state: State, told: Heard) -> Decision:  # noqa: PLR0911 - a table
             return Decision(replace(state, begun=state.begun or run == state.run))
         case JobFinished(run=state.run) as event if state.mode != "failing":
             return shutdown.finish(state, event, told.now)
+        case ModeSelected() as event:
+            return ranks.on_mode(state, event, told.now)
+        case WorldChanged(mode="restart") as event:
+            return ranks.on_world(state, event, told.now)
+        case WorkerFailed() as event if event.rank >= 0:
+            return ranks.on_failure(state, event, told.now)
         case WorldChanged() as event:
             return membership_events.on_world(state, event, told.now)
         case TargetsSet() as event:
@@ -105,7 +124,7 @@ def _heard_since_joining(state: State, event: Event, now: float) -> Decision:  #
             return membership_events.on_refused(state, event, now)
         case WorkerUnreachable(lost=True):
             return membership_events.taken_for_gone(state, event, now)
-        case WorkerFailed() | WorkerFinished() | WorkerLeaving():
+        case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _of_worker(state, event)
         case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (state.host, state.pid):
             why = f"another agent (pid {pid} on {host}) has taken the name {state.node}"
@@ -144,6 +163,8 @@ def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool
     place = state.place(target)
     if place is None:
         return Decision(state)
+    if replaced and state.training_mode != "ring":
+        return ranks.restart(state, now, f"{target} was to be replaced")
     if replaced:
         return proactive_replacement.begin(state, place, now, reason or "as asked")
     place = replace(place, wanted=False)
@@ -152,14 +173,13 @@ def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool
 
 def _signalled(state: State, told: Signalled) -> Decision:
     if state.signals == 0:
-        state = replace(state, signalled_at=told.now)
+        state = replace(state, signalled_at=told.now, stop_signal=told.number)
     elif told.now < state.signalled_at + _ONE_WISH:
         return Decision(state)
     state = replace(state, signals=state.signals + 1)
     name = signal.Signals(told.number).name
     if state.signals > 1:
         return shutdown.leave_at_once(state, told.now, f"{name} a second time", 128 + told.number)
-    # the launcher has said which signal it got; it hands on SIGTERM whatever that was
     return Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, told.now, _AS_ASKED)
 
 
@@ -178,6 +198,8 @@ def _forked(state: State, told: Forked) -> Decision:
         error="",
         why="",
         result="",
+        address=told.address,
+        rank=-1,
     )
     started = WorkerStarted(
         worker=place.worker,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Literal
 
-from reknit.core.events import Event
+from reknit.core.events import Event, RankError
 
 from .detect_stopped_process import Look
 
@@ -35,6 +36,7 @@ class Forked:
     incarnation: int
     pid: int
     now: float
+    address: str = ""  # The port reserved for a rank process; empty for a ring worker.
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,26 @@ class Exited:
     stderr_tail: str = ""  # its last lines on stderr
     step: int = -1  # last step its heartbeats told, -1 for none
     log: str = ""  # path of its log
+    error: RankError | None = None  # The exception that a rank reported.
+    stack: str = ""  # The latest Python stack that a rank reported.
+
+
+@dataclass(frozen=True, slots=True)
+class Selected:
+    """The script in a rank process selected a mode."""
+
+    worker: str
+    mode: Literal["restart", "ring"]
+    reason: str
+    now: float
+    uses_network: bool = False  # The script is about to open connections, as opposed to having exited.
+
+
+@dataclass(frozen=True, slots=True)
+class Preloaded:
+    """New processes are now forked with the script's imports already loaded."""
+
+    now: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +104,10 @@ class Ticked:
 
 @dataclass(frozen=True, slots=True)
 class Signalled:
-    """The agent itself got SIGTERM or SIGINT."""
+    """The agent received a signal that stops the node."""
 
     number: int
     now: float
 
 
-Input = Heard | Began | Forked | ForkFailed | Dying | Exited | Ticked | Signalled
+Input = Heard | Began | Forked | ForkFailed | Dying | Exited | Ticked | Signalled | Selected | Preloaded

@@ -78,7 +78,7 @@ def finish(state: State, event: JobFinished, now: float) -> Decision:
             return Decision(state)
         state = replace(state, mode="draining", why=event.reason or "the run was stopped")
         return ask_all(state, now, state.grace, state.why)
-    words = _root_words(state, event)
+    words = _root_words(state, event) if state.training_mode == "ring" else ""  # The launcher prints the root cause.
     state = replace(state, mode="failing", code=1, why=f"the run failed: {event.reason}", root=words)
     return ask_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
 
@@ -104,6 +104,8 @@ def over(state: State, now: float) -> Decision:
         return Decision(replace(state, linger_until=None) if state.linger_until is not None else state)
     if state.mode in {"draining", "finishing", "failing"}:
         return _end(state)
+    if state.training_mode != "ring":
+        return Decision(state)  # If a rank on another node fails, the ranks that have finished start again.
     kept = [p for p in state.places if p.wanted]
     return _all_done(state, kept, now) if state.mode == "running" and kept else Decision(state)
 

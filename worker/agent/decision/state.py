@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import signal
 from dataclasses import dataclass, field
 from typing import Literal
+
+from reknit.core import events
 
 from .detect_stopped_process import Stillness
 
@@ -49,6 +52,9 @@ class Place:
     tail: str = ""  # last stderr lines of its last failure
     log: str = ""  # path of its log
     result: Literal["", "ok", "failed"] = ""  # how its last process ended: `ok`, `failed`, or empty for neither
+    address: str = ""  # The port reserved for a rank process; empty if the process was forked as a ring worker.
+    rank: int = -1  # The rank that the process was started with; -1 while it is idle.
+    rank_error: events.RankError | None = None  # Why the agent killed the rank, if that counts as its failure.
 
     @property
     def living(self) -> bool:
@@ -86,6 +92,19 @@ class State:
     signals: int = 0  # how many SIGTERM and SIGINT so far
     signalled_at: float = 0.0  # monotonic second of the first one
     linger_until: float | None = None  # monotonic second until which an agent without workers waits for the run's end
+    stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
+    training_mode: events.Mode = "ring"
+    # The remaining fields are only used outside ring mode. See `ranks.py`.
+    node_rank: int = -1
+    spares: int = 0  # Workers to add if the job selects ring mode.
+    allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
+    selections: frozenset[str] = frozenset()  # The modes that this agent has published.
+    announced: tuple[events.Member, ...] = ()  # The processes in the latest `node.ready`.
+    announcements: int = 0
+    attempt: int = 0  # Generation of the attempt that this node takes part in; 0 if there is none.
+    stopping: bool = False  # The ranks of that attempt have been asked to stop.
+    untrusted: bool = False  # That attempt spans hosts, although `allow_remote` is not set.
+    others_run: bool = False  # The latest world is running.
 
     def place(self, worker: str) -> Place | None:
         """Return the place of a worker id, None if it is not of this node."""

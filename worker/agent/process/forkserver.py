@@ -10,6 +10,7 @@ import multiprocessing
 import os
 import shutil
 import signal
+import socket
 from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing import forkserver as stdlib
@@ -23,8 +24,10 @@ from typing import Any
 from reknit.worker.agent.cleanup.last_will import LastWill
 from reknit.worker.agent.cleanup.orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
 from reknit.worker.process import packages_to_preload
+from reknit.worker.restart import rank_process, store
 from reknit.worker.session import process_main
 
+from .preload import PRELOAD, TEMPORARY
 from .start_preloading_forkserver import ImportsAhead
 
 _PRELOAD = "reknit.worker.agent.process.preload"
@@ -43,8 +46,9 @@ class Hand:
 class Forkserver:
     """The warm process and its guard."""
 
-    def __init__(self, will: LastWill | None = None) -> None:
+    def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
         self.will = will
+        self._preload_torch = preload_torch
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([_PRELOAD])
         self._stopped = False
@@ -74,9 +78,13 @@ class Forkserver:
             AGENT_WILL: self.will.text if self.will is not None else "",
             AGENT_SCRATCH: util.get_temp_dir(),
         }
+        if not self._preload_torch and PRELOAD not in os.environ:
+            # A script may set environment variables before it imports torch, so its first start imports torch itself.
+            told[PRELOAD] = f"{rank_process.__name__},{store.__name__}"
         if "PYTHONHASHSEED" not in os.environ:
             # the order of a set of words, and what hash() says of them, is the same on all nodes and after a resume
             told["PYTHONHASHSEED"] = "0"
+        told[TEMPORARY] = ",".join(name for name in told if name != "PYTHONHASHSEED" or not self._preload_torch)
         os.environ.update(told)
         try:
             stdlib.ensure_running()
@@ -84,12 +92,21 @@ class Forkserver:
             for name in told:
                 del os.environ[name]
 
-    def fork(self, order: process_main.Order) -> Hand:
-        """Fork a worker, once the forkserver has loaded everything. `EOFError`: it has ended; `OSError`: no process."""
+    def fork(self, order: process_main.Order, channel: socket.socket | None = None, *, no_python: bool = False) -> Hand:
+        """Fork a ring worker, or a rank process if ``channel`` is given. Waits until the forkserver is ready.
+
+        Raises:
+            EOFError: If the forkserver has exited.
+            OSError: If no process can be created.
+        """
         out, out_end = self._context.Pipe(duplex=False)
         err, err_end = self._context.Pipe(duplex=False)
         try:
-            process = self._context.Process(target=process_main.main, args=(order, out_end, err_end), name=order.worker)
+            if channel is None:
+                process = self._context.Process(target=process_main.main, args=(order, out_end, err_end))
+            else:
+                args = (order, out_end, err_end, channel, no_python)
+                process = self._context.Process(target=rank_process.main, args=args)
             process.start()
         except BaseException:
             out.close()
@@ -102,6 +119,12 @@ class Forkserver:
             os.set_blocking(end.fileno(), False)
         assert process.pid is not None
         return Hand(process.pid, out, err, process)
+
+    def fork_store(self, listener: socket.socket) -> ForkServerProcess:
+        """Fork the process that serves torch's store on a socket. Raises the same errors as ``fork``."""
+        process = self._context.Process(target=store.serve, args=(listener,))
+        process.start()
+        return process
 
     @property
     def takes_over(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -91,6 +92,8 @@ class Output:
     def __init__(self, fd: int, who: str, log: Log, display: Display, *, error: bool, seen: Seen | None = None) -> None:
         self.fd = fd
         self.ended = False
+        self.forward: Callable[[bytes], None] | None = None
+        """If set, receives the output instead of the display, and an empty chunk at the end of the stream."""
         self._who, self._log, self._display, self._error = who, log, display, error
         self._rest = b""
         self._tracebacks = Tracebacks(seen if seen is not None else Seen())
@@ -117,7 +120,14 @@ class Output:
                 return
             taken += len(data)
             self._log.write(data)
+            if self.forward is not None:
+                self.forward(data)
             self._split(data)
+
+    def stop_forwarding(self) -> None:
+        """Forward what the pipe holds, and show all later output on the display."""
+        self.finish()
+        self.forward = None
 
     def finish(self) -> None:
         """Take what is left, with a last line that has no end."""
@@ -142,9 +152,12 @@ class Output:
     def _end(self) -> None:
         self._flush()
         self._show(self._tracebacks.rest())
+        if self.forward is not None:
+            self.forward(b"")
 
     def _take(self, line: bytes) -> None:
-        self._show(self._tracebacks.take(line))
+        if self.forward is None:
+            self._show(self._tracebacks.take(line))
         if self._error:
             self._tail.append(line[:_TAIL_LINE])
 

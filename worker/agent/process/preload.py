@@ -17,6 +17,8 @@ from reknit.worker.process import sigterm
 
 PRELOAD = "REKNIT_PRELOAD"
 """Modules to load instead of the usual ones, with commas between; a script that needs more than torch may name that."""
+TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
+"""Names of the variables that the agent sets for the forkserver only. Scripts must not see them."""
 WARM = (
     "numpy",
     "torch",
@@ -30,7 +32,7 @@ WARM = (
 
 
 def _enter() -> None:
-    agent, will, scratch = (os.environ.pop(name, "") for name in (AGENT_PID, AGENT_WILL, AGENT_SCRATCH))
+    agent, will, scratch = (os.environ.get(name, "") for name in (AGENT_PID, AGENT_WILL, AGENT_SCRATCH))
     if agent != str(os.getppid()):
         return  # imported by somebody else, not run by the forkserver of an agent
     if sys.path and sys.path[0] == "":
@@ -41,6 +43,8 @@ def _enter() -> None:
     sigterm.spare()
     process_title.be("reknit forkserver: all workers of this node end with it")
     said = os.environ.get(PRELOAD)
+    for name in os.environ.pop(TEMPORARY, "").split(","):
+        os.environ.pop(name, None)
     for name in WARM if said is None else said.replace(",", " ").split():
         _warm(name)
     # what is loaded stays for ever: a worker's garbage collector need not touch, and so copy, any of it

@@ -15,6 +15,7 @@ import importlib
 import os
 import random
 import sys
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
@@ -97,6 +98,10 @@ def load(imports: Imports, without: frozenset[str]) -> None:
     Raises:
         Unfit: a worker would notice that one of them was loaded before it began.
     """
+    if shadowed := sorted(sys.modules.keys() & set(imports.own) - {"__main__", "__mp_main__"}):
+        packages = [name.partition(".")[0] for name in imports.modules]
+        if not without.issuperset(packages):
+            raise Unfit(packages, f"the script has its own module named {shadowed[0]}")
     argv = sys.argv
     without |= frozenset(imports.taken)
     quiet = {name: value for name, value in _WITHOUT_THREADS.items() if name not in os.environ}
@@ -136,16 +141,29 @@ class _Watch:
         self._threads = _threads()
         self._read: dict[str, tuple[str, ...]] = {}
         self._last = ""
+        self._native = imports.native
+        self._base = dict(os.environb)
 
     def find_spec(self, name: str, path: Any, target: ModuleType | None = None) -> ModuleSpec | None:  # noqa: ARG002
         """See `importlib.abc.MetaPathFinder`: finds nothing, but is asked first."""
         package = name.partition(".")[0]
         if package in self._without or package in self._own:
             raise Unfit(_importing(), f"it imports {package}" + ", which is yours" * (package in self._own))
-        if _threads() > self._threads:
+        if name in self._native and packages_to_preload.environment_digest(self._base) != self._native[name]:
+            raise Unfit((*_importing(), package), f"the script changes the environment before it imports {package}")
+        if self._started_threads():
             raise Unfit((*_importing(), self._last), "it starts threads")
         self._last = package
         return None
+
+    def _started_threads(self) -> bool:
+        """Return whether threads run that a fork would lose. Libraries such as OpenBLAS stop theirs before a fork."""
+        if _threads() > self._threads:
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                if (child := os.fork()) == 0:
+                    os._exit(0)
+            os.waitpid(child, 0)
+        return _threads() > self._threads
 
     def reads(self, variable: str) -> None:
         """A variable of the environment is read."""
@@ -164,7 +182,7 @@ class _Watch:
             Unfit: see `load`.
         """
         package = name.partition(".")[0]
-        if _threads() > self._threads:
+        if self._started_threads():
             raise Unfit((package, self._last), "it starts threads")
         if opened := _accelerators():
             raise Unfit((package,), f"it opens {opened}")
@@ -176,7 +194,7 @@ class _Watch:
         for variable, packages in self._read.items():
             # a package that has set it itself has done the same in the worker
             if packages_to_preload.digest(now.get(variable)) != self._environment[variable]:
-                raise Unfit(packages or (package,), f"it reads {variable}, which the script sets")
+                raise Unfit(packages or (package,), f"it reads {variable}, which the script or the launcher sets")
         self._read.clear()
 
 

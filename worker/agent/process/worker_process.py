@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 
+_CONGESTION_PAUSE = 0.05
+
+
 class Running:
     """A worker process with its streams."""
 
@@ -40,13 +43,22 @@ class Running:
         self.step = -1  # that it was heard to be at last, -1 before
         self.oom_kills = 0, 0  # counters of the kernel when it was born: of our control group, of the machine
         self.ended = False  # it was reaped
+        self.is_congested: Callable[[], bool] = lambda: False  # While true, the output is left in the pipes.
         self._loop: AbstractEventLoop | None = None
 
     def hook(self, loop: AbstractEventLoop, exited: Callable[[], object], say: Callable[[str], object]) -> None:
         """Have its output read, and its end noticed, by a loop."""
         self._loop = loop
 
+        def resume(stream: Output) -> None:
+            if not self.ended:
+                loop.add_reader(stream.fd, read, stream)
+
         def read(stream: Output) -> None:
+            if self.is_congested():
+                loop.remove_reader(stream.fd)
+                loop.call_later(_CONGESTION_PAUSE, resume, stream)
+                return
             stream.read()
             if trouble := self.log.trouble():
                 say(trouble)

@@ -23,7 +23,7 @@ from reknit.core.status.fold import hear, see
 from reknit.core.status.status import GONE, Status
 
 from .outcome.root_cause import Failures
-from .progress import Awaited, line_of, live_line, mark, missing, underway
+from .progress import MODE_LINES, Awaited, line_of, live_line, mark, missing, underway
 
 _PLAIN = 2.0  # seconds between two progress lines where there is no terminal
 _HEARS_ALL = 64  # workers of a job at most, up to which each launcher hears all of them
@@ -46,6 +46,7 @@ class Observer:
         self._heartbeats_of: set[str] = set()
         self._moved = False  # a step was committed since we are here
         self._page = ""
+        self._mode_shown = False
         self._plain_at = 0.0
         self._plain: tuple[object, ...] = ()
         self._awaited = Awaited()
@@ -59,6 +60,9 @@ class Observer:
             self.over.set()
         if not self.live:
             return  # what was before us
+        self._show_mode()
+        if isinstance(event, WorldChanged) and event.mode == "restart" and self.status.mode == "ring":
+            return  # It was overtaken by the selection of ring mode.
         self._moved = self._moved or isinstance(event, StepsCommitted)
         if isinstance(event, AgentJoined) and event.node == self.node:
             self.has_joined = True
@@ -73,6 +77,11 @@ class Observer:
         line = line_of(event, slots=self.status.slots, awaited=awaited, committed=before.committed)
         if line is not None:
             self._screen.note(*line)
+
+    def _show_mode(self) -> None:
+        if not self._mode_shown and self.status.run == self.spec.run and self.status.mode in MODE_LINES:
+            self._mode_shown = True
+            self._screen.note(MODE_LINES[self.status.mode])
 
     async def feel(self, bus: Bus) -> None:
         """Hear heartbeats: in a small job all, in a large one this node's, lest each node hear thousands a second."""
@@ -91,7 +100,8 @@ class Observer:
         if page and page != self._page:
             self._page = page
             self._screen.note(page, "yellow" if page.startswith("no ") else "")
-        if self.status.finished is not None:
+        # Ranks write to the terminal themselves, so a live line would be mixed with their output.
+        if self.status.finished is not None or self.status.mode != "ring":
             self._screen.status("")
             return
         now = time.monotonic()

@@ -13,15 +13,20 @@ from reknit.core.events import (
     Event,
     JobScaled,
     RingRepaired,
+    WorkerFailed,
     WorldChanged,
 )
 from reknit.core.leases.progress import in_short, progress_of
 from reknit.core.status.describe_worker_counts import TO_GET_ONE, headcount, in_words
 from reknit.core.status.status import GONE, Status, Worker
-from reknit.core.wording import counted
 
 _TOLD_ELSEWHERE = frozenset({"job-failed", "worker-failed", "job-below-min", "checkpoint-failed"})
 """Alerts that say again what a world's or a checkpoint's line, the worker's own traceback or the summary says."""
+
+MODE_LINES = {
+    "restart": "restart mode: after a failure, all ranks restart and lose the work since the script last saved",
+    "ring": "ring mode: after a failure, the other workers finish the current step, and no step is lost",
+}
 
 _ADVICE = frozenset({"uneven-slots"})  # alerts that are worth a line though nothing is wrong
 
@@ -54,8 +59,6 @@ def live_line(status: Status, *, moves: bool = True) -> str:
         return _starting(status)
     if not world.members and not status.committed:
         return f"waiting for {world.awaiting or 'workers'}{_advice(status)}"
-    if status.mode != "ring":
-        return _group(status)
     ahead = max((w.pulse for w in status.members if w.pulse), key=lambda p: p.committed, default=None)
     committed = max(status.committed, ahead.committed if ahead else 0)
     parts = [f"step {committed}/{status.steps}" if status.steps else f"step {committed}"]
@@ -74,17 +77,6 @@ def live_line(status: Status, *, moves: bool = True) -> str:
         why = f"waiting for {world.awaiting}{_advice(status)}" if status.state == "paused" else status.trouble
         parts.append(f"{status.state}: {why}" if why and status.state in {"paused", "degraded"} else status.state)
     return "  ".join(parts)
-
-
-def _group(status: Status) -> str:
-    """A script whose steps are its own business."""
-    world = status.world
-    assert world is not None
-    size = sum(member.role == "active" for member in world.members)
-    parts = [f"the script runs in {size} process{'es' * (size != 1)}"]
-    parts += [f"{counted(world.restarts, 'restart')} so far"] if world.restarts else []
-    parts += [status.state] if status.state != "running" else []
-    return ", ".join(parts)
 
 
 def _coming(status: Status) -> list[Worker]:
@@ -132,6 +124,8 @@ def line_of(  # noqa: PLR0911  (one a kind)
     Without `awaited` it does not say what a paused world waits for: that was said a moment ago.
     """
     match event:
+        case WorldChanged(mode="restart") | WorkerFailed():
+            return _restart_mode(event)
         case WorldChanged():
             return _world(event, slots, awaited=awaited)
         case RingRepaired(without=dead):
@@ -152,11 +146,24 @@ def line_of(  # noqa: PLR0911  (one a kind)
     return None
 
 
+def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Colour] | None:
+    if isinstance(event, WorkerFailed):
+        return (f"root cause: {event.error}{_indented(event.traceback)}", "red") if event.rank >= 0 else None
+    if event.status == "running":
+        return event.reason, "yellow" if event.removed else ""
+    return (f"waiting for {event.awaiting}", "yellow") if event.awaiting else None
+
+
+def _indented(text: str) -> str:
+    return "".join(f"\n  {line}" for line in text.splitlines())
+
+
 def _alert(alert: Alert) -> tuple[str, Colour]:
     if alert.state == "cleared":
         return f"over: {alert.alert} ({alert.subject})", ""
     hint = f" ({alert.suggestion})" if alert.suggestion else ""
-    return f"{alert.severity}: {alert.alert}: {alert.reason}{hint}", "red" if alert.severity == "critical" else "yellow"
+    text = f"{alert.severity}: {alert.alert}: {alert.reason}{hint}{_indented(alert.details)}"
+    return text, "red" if alert.severity == "critical" else "yellow"
 
 
 def _world(world: WorldChanged, slots: int, *, awaited: bool) -> tuple[str, Colour] | None:

@@ -119,7 +119,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         checkpoint_overhead=saves.checkpoint_overhead,
         checkpoint_keep=saves.keep,
         keep_best=saves.keep_best,
-        mode="ring",
+        mode="ring" if wanted.ring else "undecided",
         max_restarts=wanted.max_restarts,
         stuck_after=wanted.stuck_after,
         last_call=wanted.last_call,

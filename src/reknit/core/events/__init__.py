@@ -33,6 +33,7 @@ from .job import (
     ChaosAsked,
     DrainAsked,
     HostsListed,
+    ImportsRecorded,
     JobDoubted,
     JobFinished,
     JobInexact,

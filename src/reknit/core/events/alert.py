@@ -20,6 +20,7 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     remedy: Literal["", "replace", "drain", "scale"] = ""
     """What would help; "": nothing that the cluster can do. Membership does it where the job wants that."""
     target: str = ""  # worker or node of the remedy; of `scale` the number of workers
+    details: str = ""  # Further lines, such as a Python stack.
 
     @property
     def incident(self) -> str:

@@ -76,3 +76,4 @@ class NodePulse(Pulse, frozen=True, tag="node"):
     copied: int = -1  # steps in the newest copy of the state that its memory holds, -1: none
     copied_bytes: int = 0  # memory that such copies take
     bandwidth: dict[str, float] = {}  # node -> bytes a second from it, as measured before a ring began
+    ranks: tuple[WorkerPulse, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.

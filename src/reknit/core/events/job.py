@@ -64,6 +64,13 @@ class ModeSelected(Event, frozen=True, tag="job.mode"):
     reason: str  # What the script did, such as "called reknit.join()".
 
 
+class ImportsRecorded(Event, frozen=True, tag="job.imports"):
+    """The packages that a rank has imported. Every node, including spares, preloads them for the next restart."""
+
+    run: str
+    imports: bytes  # An encoded `worker.process.packages_to_preload.Imports`.
+
+
 class HostsListed(Event, frozen=True, tag="job.hosts"):
     """The hosts that shall take part from now on, as a script or a file says; appended when that changes."""
 

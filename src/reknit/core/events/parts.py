@@ -80,6 +80,7 @@ class RankError(Part, frozen=True):
     traceback: str
     origin: str  # The exception's type and the file and line that raised it. Identifies a repeated failure.
     communication: bool = False  # Raised by torch.distributed, so probably caused by another rank's failure.
+    fatal: bool = False  # A restart cannot help, for example because the user quit the debugger.
 
 
 class Range(Part, frozen=True):

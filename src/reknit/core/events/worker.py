@@ -76,6 +76,7 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     rank: int = -1
     """Restart mode: the rank whose failure ended the attempt. Membership publishes one such event per attempt."""
     signature: str = ""  # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
+    fatal: bool = False  # Restart mode: the failure ends the run.
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):

@@ -27,12 +27,12 @@ _EVENTS = {
     # Also the launcher, and the commands of whoever has the node's key.
     "agent": {
         "checkpoint": "requested",
-        "job": "submitted hosts scaled drain stop chaos finished",
+        "job": "submitted mode imports hosts scaled drain stop chaos finished",
         "monitor": "silenced",
-        "node": "joined left",
+        "node": "joined ready left",
         "work": "requeued",
         # worlds and their members: agents put them back on a log that was lost
-        "worker": "started dying exited stuck registered caught_up",
+        "worker": "started dying exited leaving stuck registered caught_up",
         "world": "changed",
     },
     "reader": {},

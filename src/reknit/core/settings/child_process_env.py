@@ -20,6 +20,8 @@ from reknit.core.non_utf8_text import from_json, to_json
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
 WORKER = "REKNIT_WORKER"
+RANK = "REKNIT_RANK_WORKER"
+"""Set, to the worker's name, in a process that runs as a rank rather than as a ring worker."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,6 +134,7 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     labels: dict[str, str] = {}  # what the node says of itself
     gossip: str = "off"  # figures of the gossip between agents: train, fast, or off
     spares: int = 0  # How many of the `nproc` workers are spares. Only ring mode starts them.
+    preload: bool = True  # Restart ranks from a process that has the script's imports loaded.
     ranks: RankOptions = RankOptions()
 
 

@@ -38,6 +38,7 @@ NAMES = (
     "not-caught-up",
     "not-mended",
     "out-of-memory",
+    "rank-hung",
     "restart-budget",
     "ring-split",
     "run-not-exact",

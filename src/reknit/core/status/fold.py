@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from reknit.core.checkpoint.manifest import last_checkpoint_id, run_of
 from reknit.core.events import (
@@ -25,17 +25,21 @@ from reknit.core.events import (
     JobScaled,
     JobStopAsked,
     JobSubmitted,
+    ModeSelected,
     NodeHeld,
     NodePulse,
+    NodeReady,
     RingRecovered,
     ShardsPlanned,
     StepsCommitted,
+    WorkerFailed,
     WorkerPulse,
     WorldChanged,
 )
 from reknit.core.leases import job_leases
 from reknit.core.run import lifecycle
 
+from . import restart_mode
 from .alerts import alerts_of, with_alert, with_silence
 from .nodes import seen, with_node
 from .status import MOST_LOSSES, Node, Saving, Status, finite
@@ -57,6 +61,10 @@ def _see(  # noqa: C901, PLR0911, PLR0912 - one line a kind
 ) -> Status:
     change, over = dataclasses.replace, status.finished is not None
     match event:
+        case ModeSelected() | NodeReady() | WorldChanged(mode="restart"):
+            return restart_mode.see(status, event, now, wall) if event.run == status.run else status
+        case WorkerFailed() if event.rank >= 0:
+            return change(with_worker(status, event, now), failure=event)
         case WorldChanged():
             return with_world(status, event, now, wall)
         case JobSubmitted() if lifecycle.begins(event, status.run, over=over):
@@ -101,7 +109,7 @@ def hear(status: Status, pulse: AnyPulse, now: float) -> Status:
 def hear_all(status: Status, pulses: Iterable[tuple[AnyPulse, float]]) -> Status:
     """Take in heartbeats, each with when it was heard; of a thousand workers that is far cheaper than one by one."""
     nodes, workers = dict(status.nodes), dict(status.workers)
-    for pulse, now in pulses:
+    for pulse, now in _with_ranks(pulses):
         if isinstance(pulse, NodePulse):
             node = nodes.get(pulse.node) or Node(pulse.node)
             nodes[pulse.node] = dataclasses.replace(node, pulse=pulse, heard=now)
@@ -113,6 +121,14 @@ def hear_all(status: Status, pulses: Iterable[tuple[AnyPulse, float]]) -> Status
         if (pulse.generation, pulse.committed) > status.ahead:
             status = _furthest(status, pulse, now)
     return dataclasses.replace(status, nodes=nodes, workers=workers)
+
+
+def _with_ranks(pulses: Iterable[tuple[AnyPulse, float]]) -> Iterator[tuple[AnyPulse, float]]:
+    """Yield heartbeats, including those of ranks, which are part of their node's heartbeat."""
+    for pulse, now in pulses:
+        yield pulse, now
+        if isinstance(pulse, NodePulse):
+            yield from ((rank, now) for rank in pulse.ranks)
 
 
 def _furthest(status: Status, pulse: WorkerPulse, now: float) -> Status:

@@ -26,6 +26,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
     """
     world = None if status.ringless else status.world
     spec, end, plan = status.spec, status.finished, status.plan
+    ranks = {m.worker: rank for rank, m in enumerate(world.members)} if world and world.mode == "restart" else {}
     return {
         "job": status.job,
         "run": status.run,
@@ -35,6 +36,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "outcome": end.outcome if end else "",
         "reason": _reason(status),
         "root_worker": end.root_worker if end else "",
+        "failure": _some(status.failure, "worker rank error traceback") if status.failure else None,
         "state_hash": end.state_hash if end else "",
         "progress": _progress(status, now),
         "world": {
@@ -50,6 +52,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         },
         "workers": [
             _worker(worker, now, status.committed)
+            | ({"rank": ranks[worker.worker]} if worker.worker in ranks else {})
             | ({"state": "leasing"} if worker.state == "starting" and worker.worker in status.leases.nodes else {})
             for worker in _as_heard(status, now)
         ],
@@ -81,7 +84,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         },
         "alerts": [
             {
-                **_some(alert, "alert subject severity reason suggestion number"),
+                **_some(alert, "alert subject severity reason suggestion details number"),
                 "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
                 "silenced_until": silenced_until(status, alert.alert, alert.subject),
             }

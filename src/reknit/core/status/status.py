@@ -26,6 +26,7 @@ from reknit.core.events import (
     ShardsPlanned,
     Terms,
     WorkerExited,
+    WorkerFailed,
     WorkerPulse,
     WorldChanged,
 )
@@ -123,6 +124,7 @@ class Status:
     run: str = ""
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
+    failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
     terms: Terms | None = None
     world: WorldChanged | None = None
     changed: float = 0.0  # monotonic seconds of the newest world
@@ -169,7 +171,7 @@ class Status:
     def teaches(self) -> bool:
         """True if a ring runs in which somebody has the state: newcomers learn beside it."""
         running = self.world is not None and self.world.status == "running" and self.finished is None
-        return running and any(w.current and w.state not in GONE for w in self.members)
+        return running and self.mode == "ring" and any(w.current and w.state not in GONE for w in self.members)
 
     @property
     def slots(self) -> int:

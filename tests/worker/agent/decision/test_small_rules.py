@@ -10,9 +10,9 @@ from reknit.core.status.explain_exit_status import in_words, signal_name
 from reknit.worker.agent.cluster.contact import Contact
 from reknit.worker.agent.decision.detect_stopped_process import Look, Notice, Stillness, follow
 from reknit.worker.agent.decision.restart import after_exit, pause_after
-from reknit.worker.agent.process.foreign_launcher_env import strays
 from reknit.worker.agent.process.incarnation import next_incarnation
 from reknit.worker.agent.process.intra_op_threads import choose
+from reknit.worker.process.foreign_launcher_env import strays
 
 
 @given(st.integers(0, 2**41), st.integers(0, 1000), st.integers(0, 2**50))

@@ -24,6 +24,9 @@ def last_words(
     words = {"run": run, "step": status.committed}
     if asked:
         return JobFinished(outcome="stopped", reason=asked, **words)  # type: ignore[arg-type]
+    if code == 0 and not fatal and status.mode != "ring":  # Only the membership service knows if all ranks finished.
+        why = f": {farewell.reason}" if farewell is not None else ""
+        return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{why}")
     if code == 0 and not fatal:
         ends = [worker.exit for worker in status.workers.values() if worker.node == node]
         clean = bool(ends) and all(end is not None and end.code == 0 for end in ends)

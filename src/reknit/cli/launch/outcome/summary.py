@@ -35,6 +35,8 @@ class Ending:
 
 def lines(ending: Ending) -> list[tuple[str, Colour]]:
     """The lines of the summary, the root cause of a failure first."""
+    if ending.status.mode != "ring":
+        return _restart_mode(ending)
     shown: list[tuple[str, Colour]] = []
     after = ending.outcome == "completed" and ending.code == 1
     if ending.outcome == "failed" or after:
@@ -64,6 +66,18 @@ def lines(ending: Ending) -> list[tuple[str, Colour]]:
     if ending.proof is not None and ending.proof.steps:
         shown.append((f"  ledger: {ending.proof.text().splitlines()[0]}", "" if ending.proof.ok else "red"))
     return shown
+
+
+def _restart_mode(ending: Ending) -> list[tuple[str, Colour]]:
+    """Return the summary of a run in restart mode. The traceback of each failure was shown when it occurred."""
+    status = ending.status
+    restarts = status.world.restarts if status.world is not None else 0
+    facts = [f"{ending.seconds:.1f} s"] if ending.seconds else []
+    facts += [counted(restarts, "restart")] if restarts else []
+    text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
+    if ending.outcome == "completed":
+        return [(text, "green")]
+    return [(f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
 
 
 def what_next(status: Status, outcome: str) -> list[tuple[str, Colour]]:

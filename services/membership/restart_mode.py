@@ -1,0 +1,413 @@
+"""Membership decisions for restart mode, as pure functions of the event log and of heartbeats.
+
+A run in restart mode is a sequence of attempts. Each attempt passes through these steps:
+
+1. Agents publish ``node.ready`` when they have an idle process for each of their ranks.
+2. When enough nodes are ready, a running ``world.changed`` assigns the ranks, and the agents start them.
+3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all ranks.
+4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means that the order in
+   which a failure and its consequences were reported does not matter.
+5. The run finishes, or continues at step 1.
+
+See docs/design/restart-mode.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import signal
+from collections.abc import Sequence
+from typing import Literal
+
+from reknit.core.events import (
+    AgentJoined,
+    AgentLeft,
+    Event,
+    Evidence,
+    JobFinished,
+    Member,
+    ModeSelected,
+    NodeReady,
+    WorkerExited,
+    WorkerFailed,
+    WorkerLeaving,
+    WorldChanged,
+)
+from reknit.core.run.hangs import find_hang
+from reknit.core.status.explain_exit_status import in_words
+from reknit.core.wording import counted
+
+from .detection.evidence_kinds import observe
+from .detection.signs_of_life import is_cut_off, node_is_gone
+from .detection.unreachable_nodes import reach
+from .ring.topology import natural
+from .state import damping
+from .state.attempts import Attempt, Attempts
+from .state.record_updates import put
+from .state.view import Record, Sight, View
+from .world.candidates import kept_out
+
+NODE_TIMEOUT = 10.0
+"""Seconds without heartbeats after which a node is lost, although the other ranks have not failed."""
+NODE_TIMEOUT_WHILE_STOPPING = 2.0
+"""The same while the ranks are being stopped. A wrong verdict then costs no additional restart."""
+_ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
+_EXTERNAL_SIGNALS = frozenset({-signal.SIGHUP, -signal.SIGINT, -signal.SIGKILL, -signal.SIGTERM})
+
+Proposal = WorldChanged | WorkerFailed | JobFinished
+
+
+# ----------------------------------------------------------------------------------------------------- the event log
+
+
+def apply(record: Record, event: Event) -> Record:
+    """Return the record after one event. Events that do not concern restart mode return the same object."""
+    if not record.open:
+        return record
+    if isinstance(event, ModeSelected) and event.run == record.run:
+        return _mode_selected(record, event)
+    if record.mode == "ring":
+        return record
+    if isinstance(event, WorkerFailed) and event.rank >= 0:
+        return _failure_published(record, event)
+    attempts = _apply_to_attempts(record, event)
+    return record if attempts is record.attempts else dataclasses.replace(record, attempts=attempts)
+
+
+def _mode_selected(record: Record, event: ModeSelected) -> Record:
+    selections = record.attempts.selections
+    if any(earlier.mode == event.mode for earlier in selections):
+        return record
+    attempts = dataclasses.replace(record.attempts, selections=(*selections, event))
+    mode = event.mode if record.mode == "undecided" else record.mode
+    return dataclasses.replace(record, mode=mode, attempts=attempts)
+
+
+def _apply_to_attempts(record: Record, event: Event) -> Attempts:
+    attempts = record.attempts
+    match event:
+        case NodeReady(run=record.run):
+            attempts = _node_gone(attempts, event.node, "its agent restarted the ranks")
+            return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
+        case AgentJoined(run=record.run, again=0):
+            return _node_gone(attempts, event.node, "its agent was restarted")
+        case AgentLeft() if record.has_left(event.node):
+            return _node_gone(attempts, event.node, event.reason or "its agent exited")
+        case WorldChanged(run=record.run, mode="restart", generation=record.generation):
+            attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
+            return _started(attempts, event) if event.status == "running" else _stopping(attempts, event)
+        case WorkerLeaving() | WorkerExited():
+            return _worker_reported(attempts, event)
+    return attempts
+
+
+def _node_gone(attempts: Attempts, node: str, reason: str) -> Attempts:
+    """Record that none of the processes that the node had reported is left."""
+    attempt = attempts.latest
+    if attempt is not None and any(member.node == node for member in attempt.running):
+        attempt = dataclasses.replace(attempt, lost=put(attempt.lost, node, reason))
+    ready = {name: report for name, report in attempts.ready.items() if name != node}
+    return dataclasses.replace(attempts, latest=attempt, ready=ready)
+
+
+def _started(attempts: Attempts, world: WorldChanged) -> Attempts:
+    members = set(world.members)
+    used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
+    # If a node's processes changed while this world was being published, its agent does not start them.
+    outdated = {m.node: "its processes changed during the start" for m in members if m.node not in used}
+    attempt = Attempt(world.generation, world.members, lost=outdated, planned=next(iter(outdated.values()), ""))
+    ready = {node: report for node, report in attempts.ready.items() if node not in used}
+    return dataclasses.replace(attempts, latest=attempt, ready=ready)
+
+
+def _stopping(attempts: Attempts, world: WorldChanged) -> Attempts:
+    attempt = attempts.latest
+    if attempt is None:
+        return attempts
+    lost = {**attempt.lost, **{evidence.about: evidence.detail for evidence in world.evidence}}
+    planned = attempt.planned or (world.reason if world.planned else "")
+    return dataclasses.replace(attempts, latest=dataclasses.replace(attempt, stopping=True, lost=lost, planned=planned))
+
+
+def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) -> Attempts:
+    process = event.worker, event.incarnation
+    ready = {
+        node: report
+        for node, report in attempts.ready.items()
+        if all((member.worker, member.incarnation) != process for member in report.members)
+    }
+    attempt = attempts.latest
+    if attempt is not None and attempt.rank_of(*process) is not None:
+        if isinstance(event, WorkerExited):
+            attempt = dataclasses.replace(attempt, exits=put(attempt.exits, event.worker, event))
+        elif not attempt.planned and not _has_failed(attempt):
+            attempt = dataclasses.replace(attempt, planned=event.reason)
+    return dataclasses.replace(attempts, latest=attempt, ready=ready)
+
+
+def _failure_published(record: Record, failure: WorkerFailed) -> Record:
+    """Count a failed attempt, and decide whether it ends the run or quarantines a node."""
+    attempts, attempt, spec = record.attempts, record.attempts.latest, record.spec
+    if attempt is None or attempt.failure is not None or attempt.rank_of(failure.worker, failure.incarnation) is None:
+        return record
+    assert spec is not None
+    node = attempt.members[failure.rank].node
+    can_exclude_node = sum(not known.left for known in record.nodes.values()) > spec.min_nodes
+    repeated = bool(failure.signature) and failure.signature == attempts.last_signature
+    dampers, fatal = record.dampers, ""
+    if failure.fatal:
+        fatal = "a restart would not help"
+    elif record.restarts >= spec.max_restarts:
+        fatal = f"the limit of {counted(spec.max_restarts, 'restart')} was reached (--max-restarts)"
+    elif repeated and node == attempts.last_node and can_exclude_node:
+        # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
+        dampers = damping.quarantine(dampers, node, record.clock, f"the same failure occurred twice: {failure.error}")
+    elif repeated and spec.stop_on_repeat:
+        fatal = "the same failure occurred twice in a row (set --max-restarts to keep restarting)"
+    elif failure.signature:
+        dampers = damping.failed(dampers, node, record.clock, failure.error, alone=not can_exclude_node)
+    attempts = dataclasses.replace(
+        attempts,
+        latest=dataclasses.replace(attempt, failure=failure),
+        last_signature=failure.signature,
+        last_node=node,
+        fatal=fatal,
+    )
+    return dataclasses.replace(record, attempts=attempts, dampers=dampers, restarts=record.restarts + (not fatal))
+
+
+# --------------------------------------------------------------------------------------------------------- decisions
+
+
+def mixed_modes(record: Record) -> JobFinished | None:
+    """Return the failed end of a run whose workers selected different modes, or ``None``."""
+    if len(record.attempts.selections) < 2:
+        return None
+    first, second = (f"{s.worker} {s.reason}, which selects {s.mode} mode" for s in record.attempts.selections)
+    reason = f"all workers of a job must use the same mode, but {first}, and {second}"
+    return JobFinished(run=record.run, outcome="failed", reason=reason)
+
+
+def available_nodes(record: Record, sight: Sight, now: float) -> list[NodeReady]:
+    """Return the nodes that a new attempt could use, without quarantined nodes unless they are needed."""
+    assert record.spec is not None
+    ready = [
+        report
+        for node, report in record.attempts.ready.items()
+        if node in record.nodes and not record.nodes[node].draining and not node_is_gone(sight, node, now)
+    ]
+    excluded = kept_out(record, sight, now)
+    healthy_nodes = [node for node in _live_nodes(record, sight, now) if node not in excluded]
+    if len(healthy_nodes) < record.spec.min_nodes:
+        return ready
+    return [report for report in ready if report.node not in excluded]
+
+
+def propose(view: View, now: float) -> Proposal | None:
+    """Return the next event that the service should publish, if any."""
+    record = view.record
+    attempt = record.attempts.latest
+    if attempt is not None and attempt.running:
+        return _supervise(view, attempt, now)
+    if attempt is not None and attempt.failure is None and not attempt.planned and record.stop is None:
+        failure = root_cause(attempt)
+        return failure or JobFinished(run=record.run, outcome="completed", reason="all ranks exited with code 0")
+    if attempt is not None and attempt.failure is not None and record.attempts.fatal:
+        reason = f"{attempt.failure.error}; {record.attempts.fatal}"
+        return JobFinished(run=record.run, outcome="failed", reason=reason, root_worker=attempt.failure.worker)
+    if record.stop is not None:
+        return JobFinished(run=record.run, outcome="stopped", reason=record.stop.reason or "a stop was requested")
+    return _start(view, now)
+
+
+def root_cause(attempt: Attempt) -> WorkerFailed | None:
+    """Return the failure that ended an attempt in which no rank is running, or ``None`` if all ranks succeeded.
+
+    When one rank fails, its peers usually fail too, with a communication error or (under NCCL) with SIGABRT. Such
+    failures are the root cause only if there is no other.
+    """
+    failed = [exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected]
+    primary = [exit_ for exit_ in failed if not _may_be_secondary(exit_)]
+    lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.worker not in attempt.exits]
+    # Without an exception, an exit code may be any program's reaction to the loss of a peer.
+    if lost and not any(exit_.error is not None for exit_ in primary):
+        rank, member = lost[0]
+        return _failure(attempt, rank, f"node {member.node} was lost: {attempt.lost[member.node]}")
+    if not failed:
+        return None
+    exit_ = (primary or failed)[0]
+    failed_rank = attempt.rank_of(exit_.worker, exit_.incarnation)
+    assert failed_rank is not None
+    subject = f"rank {failed_rank} on {exit_.node}"
+    if exit_.error is None:
+        how = in_words(exit_.code, out_of_memory=exit_.out_of_memory)
+        external = exit_.code in _EXTERNAL_SIGNALS and not exit_.out_of_memory
+        text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
+        return _failure(attempt, failed_rank, text, exit_.stderr_tail, signature="" if external else how)
+    text = f"{subject} failed: {exit_.error.summary}"
+    finished = [e for e in attempt.exits.values() if e.code == 0 and e.error is None]
+    if not primary and finished:
+        early = attempt.rank_of(finished[0].worker, finished[0].incarnation)
+        text = f"rank {early} exited with code 0 while other ranks still needed it, and {text}"
+    return _failure(attempt, failed_rank, text, exit_.error.traceback, exit_.error.origin, fatal=exit_.error.fatal)
+
+
+def _may_be_secondary(exit_: WorkerExited) -> bool:
+    return exit_.error.communication if exit_.error is not None else exit_.code == -signal.SIGABRT
+
+
+def _has_failed(attempt: Attempt) -> bool:
+    return attempt.failure is not None or bool(attempt.lost) or any(not e.expected for e in attempt.exits.values())
+
+
+def _failure(
+    attempt: Attempt, rank: int, error: str, traceback: str = "", signature: str = "", *, fatal: bool = False
+) -> WorkerFailed:
+    member = attempt.members[rank]
+    return WorkerFailed(
+        worker=member.worker,
+        incarnation=member.incarnation,
+        error=error,
+        traceback=traceback,
+        rank=rank,
+        signature=signature,
+        fatal=fatal,
+    )
+
+
+def _supervise(view: View, attempt: Attempt, now: float) -> Proposal | None:
+    """Decide whether an attempt with running ranks must be stopped."""
+    if lost := _lost_nodes(view.record, view.sight, attempt, now):
+        return _world(view, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost)
+    if attempt.stopping:
+        return None
+    if attempt.planned:
+        return _world(view, "paused", attempt.planned, planned=True)
+    if _has_failed(attempt):
+        return _world(view, "paused", "a rank failed, so all ranks are being stopped")
+    return None if view.record.stop is not None else _hang_or_growth(view, attempt, now)
+
+
+def _hang_or_growth(view: View, attempt: Attempt, now: float) -> Proposal | None:
+    record, sight = view.record, view.sight
+    assert record.spec is not None
+    if record.spec.stuck_after:
+        stalls = [sight.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
+        if (hang := find_hang(stalls, record.spec.stuck_after)) is not None:
+            return _failure(attempt, hang.rank, hang.description, hang.stack, signature=f"hang {hang.stack}")
+    nodes = {member.node for member in attempt.members}
+    joining = [report.node for report in available_nodes(record, sight, now) if report.node not in nodes]
+    # Once a rank has finished, a restart would repeat the end of the script.
+    if joining and len(nodes) < _max_nodes(record) and not attempt.exits:
+        return _world(view, "paused", f"node {joining[0]} joined", planned=True)
+    return None
+
+
+def _lost_nodes(record: Record, sight: Sight, attempt: Attempt, now: float) -> list[Evidence]:
+    if is_cut_off(sight, now):
+        return []
+    unreachable = reach(record, sight, now).out
+    lost = []
+    for node in dict.fromkeys(member.node for member in attempt.running):
+        timeout = NODE_TIMEOUT_WHILE_STOPPING if attempt.stopping or node in unreachable else NODE_TIMEOUT
+        if node_is_gone(sight, node, now, at_least=timeout):
+            lost.append(observe("heartbeat", node, "membership", f"it sent no heartbeat for {timeout:g} s"))
+    return lost
+
+
+def _start(view: View, now: float) -> WorldChanged | None:
+    """Start the next attempt if enough nodes are ready. Otherwise publish what is missing."""
+    record, sight = view.record, view.sight
+    assert record.spec is not None
+    previous = record.attempts.latest
+    ready = available_nodes(record, sight, now)
+    nodes = assign_nodes(ready, previous.members if previous is not None else (), _max_nodes(record))
+    if len(nodes) < record.spec.min_nodes:
+        return _announce_waiting(view, now)
+    # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that are known.
+    awaited = _max_nodes(record)
+    if previous is not None:
+        awaited = min(awaited, len(_live_nodes(record, sight, now) - kept_out(record, sight, now).keys()))
+    last_call_over = sight.ready_since is not None and now - sight.ready_since >= record.spec.last_call
+    if len(nodes) < awaited and not last_call_over:
+        return None
+    members = tuple(member for report in nodes for member in report.members)
+    size = f"{counted(len(members), 'rank')} on {counted(len(nodes), 'node')}"
+    if previous is None:
+        return _world(view, "running", f"started {size}", members)
+    cause = previous.failure.error if previous.failure is not None else previous.planned
+    return _world(view, "running", f"restarted {size}, because {cause}", members, planned=previous.failure is None)
+
+
+def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: int) -> list[NodeReady]:
+    """Choose at most ``limit`` of the ready nodes, and return them in rank order.
+
+    Nodes of the previous attempt keep their position, and a new node takes the position of a missing one, so that
+    ranks stay on their nodes if the size is unchanged. ``--node-rank`` takes precedence.
+    """
+    by_name = {report.node: report for report in ready}
+    before = list(dict.fromkeys(member.node for member in previous))
+    kept = [node for node in before if node in by_name][:limit]
+    new = sorted([node for node in by_name if node not in before][: limit - len(kept)], key=natural)
+    order = [node if node in kept else new.pop(0) for node in before if node in kept or new]
+    nodes = [by_name[node] for node in [*order, *new]]
+    return sorted(nodes, key=lambda report: report.node_rank if report.node_rank >= 0 else limit)
+
+
+def _announce_waiting(view: View, now: float) -> WorldChanged | None:
+    record, sight = view.record, view.sight
+    assert record.spec is not None
+    live = sorted(_live_nodes(record, sight, now), key=natural)
+    missing = record.spec.min_nodes - len(live)
+    if not live or missing <= 0 or now - sight.world_at < _ANNOUNCE_AFTER:
+        return None
+    awaiting = f"{counted(missing, 'more node')} ({len(live)} of {record.spec.min_nodes} present: {', '.join(live)})"
+    if awaiting == record.attempts.awaiting:
+        return None
+    return _world(view, "paused", "there are too few nodes", awaiting=awaiting)
+
+
+def _live_nodes(record: Record, sight: Sight, now: float) -> set[str]:
+    return {
+        name
+        for name, node in record.nodes.items()
+        if not node.left and not node.draining and not node_is_gone(sight, name, now) and record.targets.get(name, 1)
+    }
+
+
+def _max_nodes(record: Record) -> int:
+    """Return how many nodes an attempt may use. ``reknit scale`` spreads the ranks over all nodes."""
+    assert record.spec is not None
+    if record.scaled is None:
+        return record.spec.max_nodes
+    return max(record.spec.min_nodes, sum(count > 0 for count in record.targets.values()))
+
+
+def _world(
+    view: View,
+    status: Literal["running", "paused"],
+    reason: str,
+    members: tuple[Member, ...] = (),
+    *,
+    planned: bool = False,
+    evidence: Sequence[Evidence] = (),
+    awaiting: str = "",
+) -> WorldChanged:
+    record, previous = view.record, view.record.attempts.latest
+    before = {member.worker for member in previous.members} if previous is not None else set()
+    failure = previous.failure if previous is not None and members else None
+    return WorldChanged(
+        generation=record.generation + 1,
+        run=record.run,
+        mode="restart",
+        status=status,
+        members=members,
+        reason=reason,
+        evidence=tuple(evidence),
+        decided_by=view.proposer,
+        added=tuple(member.worker for member in members if member.worker not in before),
+        removed=(failure.worker,) if failure is not None else (),
+        awaiting=awaiting,
+        restarts=record.restarts,
+        planned=planned,
+    )

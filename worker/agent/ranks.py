@@ -1,0 +1,248 @@
+"""The agent's I/O for restart mode: ports, channels, output and the store of its rank processes.
+
+``decision/ranks.py`` decides when ranks start and stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from reknit.core.discovery.address import join
+from reknit.core.events import RankError, WorkerPulse, WorldChanged
+from reknit.core.settings.child_process_env import AgentContext
+from reknit.worker.restart import channel, output
+from reknit.worker.restart.channel import Progress
+from reknit.worker.restart.environment import rank_environment
+
+from . import procfs
+from .decision.inputs import Exited, Input, Selected
+from .process.worker_process import Running
+
+_LISTEN_BACKLOG = 4096
+
+
+@dataclasses.dataclass(slots=True)
+class RankProcess:
+    """The agent's end of one process that is idle or runs a rank."""
+
+    channel: socket.socket
+    port: socket.socket  # Reserved for the store of rank 0, or for TensorFlow's server.
+    incarnation: int
+    started_at: float | None = None  # Monotonic time at which the script was started.
+    progress: Progress | None = None
+    error: RankError | None = None
+    stop_requested: bool = False
+    awaits_ring: bool = False  # The script has selected ring mode and waits for the confirmation.
+
+    @property
+    def address(self) -> str:
+        """The reserved port as ``host:port``."""
+        return join(*self.port.getsockname()[:2])
+
+    def close(self) -> None:
+        """Close the channel and release the port."""
+        self.channel.close()
+        self.port.close()
+
+
+class Ranks:
+    """The rank processes of one node.
+
+    Args:
+        context: The agent's context.
+        running: The agent's processes by worker name.
+        feed: Passes an input to the agent's reducer.
+    """
+
+    def __init__(self, context: AgentContext, running: Mapping[str, Running], feed: Callable[[Input], None]) -> None:
+        self._context, self._options = context, context.ranks
+        self._running, self._feed = running, feed
+        self._processes: dict[str, RankProcess] = {}
+        self._master_port: socket.socket | None = None
+        self._console = context.ranks.console or (0, 1, 2)
+        self._logs = output.LogDirectory(context.ranks.log_dir or context.log_dir or os.devnull, context.ranks.run_id)
+        self._writer = output.Writer()
+
+    def __contains__(self, worker: str) -> bool:
+        return worker in self._processes
+
+    def prepare(self, worker: str, incarnation: int) -> tuple[RankProcess, socket.socket]:
+        """Reserve a port and create a channel for a new process. Returns both ends of the channel.
+
+        Raises:
+            OSError: If the port cannot be bound.
+        """
+        if self._options.master_port and worker == f"{self._context.node}-0":
+            self._master_port = self._master_port or self._listen(self._options.master_port)
+            port = self._master_port.dup()
+        else:
+            port = self._listen(0)
+        ours, theirs = channel.pair()
+        ours.setblocking(False)
+        return RankProcess(ours, port, incarnation), theirs
+
+    def add(self, worker: str, process: RankProcess) -> None:
+        """Start receiving the messages of a process that has been forked."""
+        self._processes[worker] = process
+        asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
+
+    def store_socket(self, world: WorldChanged) -> socket.socket | None:
+        """Return a copy of the socket for the attempt's store, or ``None`` if this node does not host one."""
+        master = self._processes.get(world.members[0].worker)
+        return master.port.dup() if master is not None and not self._options.tf_config else None
+
+    def start(self, world: WorldChanged, *, stall_after: float, imports_file: str, keep_ports: bool) -> None:
+        """Start the script in this node's processes.
+
+        Args:
+            world: The event that assigns the ranks.
+            stall_after: Seconds without a collective after which a rank reports a stall.
+            imports_file: Where the last rank records its imports; empty if they are already known.
+            keep_ports: Whether to keep the reserved ports bound, so that no store can take their place.
+
+        Raises:
+            UsageError: If the options cannot be applied to a rank.
+            OSError: If the log directory cannot be created.
+        """
+        local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
+        if not keep_ports:
+            for _, worker in local:
+                self._processes[worker].port.close()
+        for local_rank, (rank, worker) in enumerate(local):
+            directory = self._logs.of_rank(world.restarts, local_rank)
+            environment = rank_environment(
+                world, rank, self._options, max_restarts=self._context.max_restarts, inherited=os.environ
+            )
+            environment["TORCHELASTIC_ERROR_FILE"] = str(directory.absolute() / "error.json") if directory else ""
+            streams = (0, *self._route_output(self._running[worker], rank, local_rank, directory))
+            # Scripts give rank 0 extra work, so the last rank is the most typical one.
+            is_last = rank == len(world.members) - 1
+            start = channel.Start(environment, local_rank, streams, stall_after, imports_file if is_last else "")
+            process = self._processes[worker]
+            process.started_at = time.monotonic()
+            with suppress(ConnectionError):  # The process has died, and its exit will be reported.
+                channel.send(process.channel, start, [self._console[stream] for stream in streams])
+
+    def _route_output(self, running: Running, rank: int, local_rank: int, directory: Path | None) -> list[int]:
+        """Connect the pipes of a rank to their destinations. Returns the streams that bypass the pipes."""
+        options = self._options
+        prefix = output.line_prefix(options, rank, local_rank, os.environ)
+        direct = []
+        for stream, pipe, filters in (
+            (1, running.out, options.duplicate_stdout_filters),
+            (2, running.err, options.duplicate_stderr_filters),
+        ):
+            route = output.route(options, local_rank, stream)
+            console = self._console[stream] if route.console else None
+            file = directory / f"{output.STREAM_NAMES[stream]}.log" if route.file and directory else None
+            pipe.forward = output.RankStream(self._writer.write, console, file, prefix, filters)
+            # Progress bars and debuggers behave differently unless they write to the terminal themselves.
+            if console is not None and file is None and os.isatty(console):
+                direct.append(stream)
+        running.is_congested = lambda: self._writer.full
+        return direct
+
+    def stop(self, worker: str, number: int) -> None:
+        """Send a stop signal to a process and its process group, as torchrun does."""
+        self._receive_all(worker)
+        self._processes[worker].stop_requested = True
+        running = self._running[worker]
+        try:
+            os.killpg(running.hand.pid, number)
+        except ProcessLookupError:  # The process has not created its group yet, or has exited.
+            running.signal(number)
+
+    def confirm_ring(self, worker: str) -> None:
+        """Let a process that has selected ring mode continue as a ring worker. Does nothing for other processes."""
+        process = self._processes.get(worker)
+        if process is None or not process.awaits_ring:
+            return
+        running = self._running[worker]
+        for pipe in (running.out, running.err):
+            pipe.stop_forwarding()
+        with suppress(ConnectionError):
+            channel.send(process.channel, channel.RingConfirmed())
+        self._remove(worker)
+
+    def exited(self, exited: Exited) -> Exited:
+        """Release what a process held, and return its exit with the error that it reported."""
+        self._receive_all(exited.worker)
+        process = self._remove(exited.worker)
+        if exited.code == 0 and process.started_at is not None and not process.stop_requested:
+            self._feed(Selected(exited.worker, "restart", "exited without joining the ring", exited.now))
+        stack = process.progress.stack if process.progress is not None else ""
+        return dataclasses.replace(exited, error=process.error, stack=stack)
+
+    def heartbeats(self) -> tuple[WorkerPulse, ...]:
+        """Return a heartbeat for each rank that is running."""
+        heartbeats = []
+        for worker, process in self._processes.items():
+            if process.started_at is None:
+                continue
+            stall = process.progress.stall if process.progress is not None else None
+            if stall is not None and process.progress is not None:
+                stall = msgspec.structs.replace(stall, stack=process.progress.stack)
+            heartbeats.append(
+                WorkerPulse(
+                    worker=worker,
+                    incarnation=process.incarnation,
+                    generation=0,
+                    step=0,
+                    committed=0,
+                    phase="user",
+                    in_phase=time.monotonic() - process.started_at,
+                    rss=procfs.resident_bytes(self._running[worker].hand.pid),
+                    stall=stall,
+                )
+            )
+        return tuple(heartbeats)
+
+    async def flush_output(self) -> None:
+        """Wait until all output of the ranks has been written."""
+        await asyncio.to_thread(self._writer.flush)
+
+    def _listen(self, port: int) -> socket.socket:
+        host = self._context.host
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host, port), family=family, backlog=_LISTEN_BACKLOG)
+
+    def _remove(self, worker: str) -> RankProcess:
+        process = self._processes.pop(worker)
+        asyncio.get_running_loop().remove_reader(process.channel)
+        process.close()
+        return process
+
+    def _receive_all(self, worker: str) -> None:
+        while self._receive(worker):
+            pass
+
+    def _receive(self, worker: str) -> bool:
+        """Handle one message of a process. Returns whether there was one."""
+        process = self._processes[worker]
+        try:
+            message, _ = channel.receive(process.channel)
+        except BlockingIOError:
+            return False
+        except EOFError:
+            asyncio.get_running_loop().remove_reader(process.channel)
+            return False
+        match message:
+            case channel.Progress():
+                process.progress = message
+            case channel.Raised() if not process.stop_requested:
+                process.error = message.error
+            case channel.Select(mode=mode, reason=reason):
+                process.awaits_ring = mode == "ring"
+                # The reducer may be running now, because it asked to stop this process.
+                selected = Selected(worker, mode, reason, time.monotonic(), uses_network=True)
+                asyncio.get_running_loop().call_soon(self._feed, selected)
+        return True

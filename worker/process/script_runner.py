@@ -1,0 +1,126 @@
+"""Runs the user's script in a forked process as ``python script.py`` would. Both modes use this module."""
+
+from __future__ import annotations
+
+import builtins
+import importlib.machinery
+import importlib.util
+import io
+import multiprocessing
+import os
+import pkgutil
+import sys
+from collections.abc import Sequence
+from multiprocessing import forkserver, process
+from pathlib import Path
+from types import CodeType, FrameType, ModuleType
+from typing import Any
+
+_MAIN_PROCESS: type = type(multiprocessing.current_process())
+"""multiprocessing's private class of the main process. The forkserver imports this module, and is a main process."""
+
+
+def become_main_process() -> None:
+    """Make ``multiprocessing`` treat this forked process as the main process of a program.
+
+    Otherwise the script's default start method would be ``forkserver``, and its child processes would be forked by the
+    agent's forkserver and outlive the script.
+    """
+    multiprocessing.set_start_method(None, force=True)
+    main = _MAIN_PROCESS()
+    # The agent's temporary directory has a path that is short enough for sockets, and the agent always removes it.
+    main._config["tempdir"] = process.current_process()._config.get("tempdir")  # type: ignore[attr-defined]  # noqa: SLF001
+    vars(process).update(_current_process=main, _parent_process=None)
+    server: Any = vars(forkserver)["_forkserver"]
+    if server._forkserver_alive_fd is not None:  # noqa: SLF001
+        os.close(server._forkserver_alive_fd)  # noqa: SLF001
+    server._forkserver_alive_fd = server._forkserver_address = server._inherited_fds = None  # noqa: SLF001
+    server._preload_modules = ["__main__"]  # noqa: SLF001
+
+
+def reseed() -> None:
+    """Give preloaded libraries new random seeds, as a new interpreter would. Python reseeds ``random`` itself."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()
+
+
+def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | None:
+    """Run a script as ``__main__``, and return the exception that ended it, including ``SystemExit``.
+
+    Unlike ``runpy``, this leaves the script's module in ``sys.modules``, where exit handlers and pickle expect it.
+
+    Args:
+        script: Path of a source file, bytecode file, directory or zip file; or a module name.
+        args: The script's arguments.
+        module: Whether ``script`` is a module name, as with ``python -m``.
+    """
+    main = ModuleType("__main__")
+    vars(main).update(__builtins__=builtins, __annotations__={})
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = main
+    sys.argv = [script, *args]
+    try:
+        exec(_load_module(main, script) if module else _load_path(main, script), vars(main))  # noqa: S102
+    except BaseException as error:  # noqa: BLE001 - The caller reports it.
+        frames = error.__traceback__
+        while frames is not None and is_launcher_frame(frames.tb_frame):
+            frames = frames.tb_next
+        return error.with_traceback(frames)
+    return None
+
+
+def is_launcher_frame(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the code that starts the script. Tracebacks omit such frames."""
+    return frame.f_globals is globals()
+
+
+def report(error: BaseException | None) -> int:
+    """Print the exception that ended a script as the interpreter would, and return the exit code."""
+    if error is None:
+        return 0
+    if not isinstance(error, SystemExit):
+        sys.excepthook(type(error), error, error.__traceback__)
+        return 130 if isinstance(error, KeyboardInterrupt) else 1
+    if error.code is None or isinstance(error.code, int):
+        return (error.code or 0) & 0xFF
+    print(error.code, file=sys.stderr)  # noqa: T201
+    return 1
+
+
+def _load_path(main: ModuleType, script: str) -> CodeType:
+    path = str(Path(script).absolute())
+    if (importer := pkgutil.get_importer(path)) is not None:  # A directory or a zip file.
+        sys.path.insert(0, path)
+        return _load_spec(main, importer.find_spec("__main__"), f"can't find '__main__' module in {path!r}")
+    sys.path.insert(0, str(Path(path).resolve().parent))
+    vars(main).update(__file__=path, __cached__=None)
+    if path.endswith(".pyc"):
+        main.__loader__ = loader = importlib.machinery.SourcelessFileLoader("__main__", path)
+        code = loader.get_code("__main__")
+        assert code is not None
+        return code
+    main.__loader__ = importlib.machinery.SourceFileLoader("__main__", path)
+    with io.open_code(path) as file:
+        return compile(file.read(), path, "exec", dont_inherit=True)
+
+
+def _load_module(main: ModuleType, name: str) -> CodeType:
+    sys.path.insert(0, str(Path.cwd()))
+    spec = importlib.util.find_spec(name)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec = importlib.util.find_spec(f"{name}.__main__")
+    code = _load_spec(main, spec, f"No module named {name}")
+    sys.argv[0] = main.__file__ or name
+    return code
+
+
+def _load_spec(main: ModuleType, spec: importlib.machinery.ModuleSpec | None, missing: str) -> CodeType:
+    loader: Any = spec.loader if spec is not None else None
+    code: CodeType | None = loader.get_code(spec.name) if spec is not None and loader is not None else None
+    if spec is None or code is None:
+        raise SystemExit(f"{sys.executable}: {missing}")
+    vars(main).update(
+        __file__=spec.origin, __cached__=spec.cached, __loader__=loader, __package__=spec.parent, __spec__=spec
+    )
+    return code

@@ -1,0 +1,72 @@
+"""The environment variables of a rank, with the names and meanings that torchrun gives them.
+
+See https://docs.pytorch.org/docs/stable/elastic/run.html#environment-variables.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+
+from reknit.core.discovery.address import split
+from reknit.core.errors import UsageError
+from reknit.core.events import WorldChanged
+from reknit.core.settings.child_process_env import RankOptions
+
+
+def rank_environment(
+    world: WorldChanged, rank: int, options: RankOptions, *, max_restarts: int, inherited: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the variables to add to the environment of a rank.
+
+    Args:
+        world: The event that starts the attempt.
+        rank: Index into ``world.members``.
+        options: The options of the rank's node.
+        max_restarts: The job's restart limit.
+        inherited: The launcher's environment.
+
+    Raises:
+        UsageError: If ``--virtual-local-rank`` is set and there is no visible device for the rank.
+    """
+    members = world.members
+    nodes = list(dict.fromkeys(member.node for member in members))
+    local_ranks = [index for index, member in enumerate(members) if member.node == members[rank].node]
+    local_rank = local_ranks.index(rank)
+    master_addr, master_port = split(members[0].address)
+    values: dict[str, object] = {
+        "RANK": rank,
+        "WORLD_SIZE": len(members),
+        "LOCAL_RANK": local_rank,
+        "LOCAL_WORLD_SIZE": len(local_ranks),
+        "GROUP_RANK": nodes.index(members[rank].node),
+        "GROUP_WORLD_SIZE": len(nodes),
+        "ROLE_NAME": options.role,
+        "ROLE_RANK": rank,
+        "ROLE_WORLD_SIZE": len(members),
+        "MASTER_ADDR": master_addr,
+        "MASTER_PORT": master_port,
+        "TORCHELASTIC_RESTART_COUNT": world.restarts,
+        "TORCHELASTIC_MAX_RESTARTS": max_restarts,
+        "TORCHELASTIC_RUN_ID": options.run_id,
+        "TORCHELASTIC_USE_AGENT_STORE": True,
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": inherited.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
+    }
+    if options.virtual_local_rank:
+        values |= {"LOCAL_RANK": 0, "CUDA_VISIBLE_DEVICES": _device(local_rank, inherited.get("CUDA_VISIBLE_DEVICES"))}
+    if options.tf_config:
+        cluster = {"worker": [member.address for member in members]}
+        values["TF_CONFIG"] = json.dumps({"cluster": cluster, "task": {"type": "worker", "index": rank}})
+    return {name: str(value) for name, value in values.items()}
+
+
+def _device(local_rank: int, visible: str | None) -> str:
+    if visible is None:
+        return str(local_rank)
+    devices = visible.split(",")
+    if local_rank >= len(devices):
+        raise UsageError(
+            f"local rank {local_rank} has no device in CUDA_VISIBLE_DEVICES={visible}",
+            hint="reduce --nproc-per-node, or make more devices visible",
+        )
+    return devices[local_rank].strip()

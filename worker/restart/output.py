@@ -1,0 +1,167 @@
+"""Where the output of a rank goes: ``--log-dir``, ``--redirects``, ``--tee`` and the filters, as in torchrun.
+
+The log directory has torchrun's layout::
+
+    <log-dir>/<run id>_<random>/attempt_<restart count>/<local rank>/{stdout.log,stderr.log,error.json}
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import select
+import string
+import tempfile
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from reknit.core.settings.child_process_env import RankOptions
+
+STREAM_NAMES = {1: "stdout", 2: "stderr"}
+_PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
+_MAX_BACKLOG_BYTES = 4 << 20
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """The destinations of one stream of one rank."""
+
+    file: bool  # The stream is written to the rank's log file.
+    console: bool  # The stream is shown. If it is also written to a file, each line gets a prefix.
+
+
+def route(options: RankOptions, local_rank: int, stream: int) -> Route:
+    """Return the destinations of a stream (1 is stdout, 2 is stderr)."""
+
+    def selected(masks: Mapping[int, int]) -> bool:
+        return options.log_dir != os.devnull and bool(masks.get(local_rank, masks.get(-1, 0)) & stream)
+
+    shown = not options.local_ranks_filter or local_rank in options.local_ranks_filter
+    tee, redirected = selected(options.tee), selected(options.redirects)
+    return Route(file=tee or redirected, console=shown and (tee or not redirected))
+
+
+def line_prefix(options: RankOptions, rank: int, local_rank: int, environ: Mapping[str, str]) -> str:
+    """Return the prefix of the lines that ``--tee`` shows."""
+    template = string.Template(environ.get(_PREFIX_TEMPLATE) or "[${role_name}${local_rank}]:")
+    return template.safe_substitute(role_name=options.role, rank=rank, local_rank=local_rank)
+
+
+class LogDirectory:
+    """The log directory of one run on one node. It is created on first use."""
+
+    def __init__(self, root: str, run_id: str) -> None:
+        self._root, self._run_id = root, run_id
+        self._path: Path | None = None
+
+    def of_rank(self, restart_count: int, local_rank: int) -> Path | None:
+        """Create and return the directory of a rank, or return ``None`` if the root is ``/dev/null``."""
+        if self._root == os.devnull:
+            return None
+        if self._path is None:
+            Path(self._root).mkdir(parents=True, exist_ok=True)
+            self._path = Path(tempfile.mkdtemp(prefix=f"{self._run_id.replace('/', '_')}_", dir=self._root))
+        directory = self._path / f"attempt_{restart_count}" / str(local_rank)
+        directory.mkdir(parents=True, exist_ok=True)
+        return directory
+
+
+class Writer:
+    """Writes to files and to the console in a thread, in order and without dropping anything.
+
+    A terminal or a file server can block for a long time, and the agent must keep sending heartbeats meanwhile.
+    """
+
+    def __init__(self) -> None:
+        self._queue: deque[tuple[int | Path, bytes]] = deque()
+        self._backlog = 0
+        self._changed = threading.Condition()
+        threading.Thread(target=self._run, name="rank-output", daemon=True).start()
+
+    @property
+    def full(self) -> bool:
+        """Whether the caller should stop reading output for a while, which blocks the ranks that write more."""
+        return self._backlog > _MAX_BACKLOG_BYTES
+
+    def write(self, destination: int | Path, data: bytes) -> None:
+        """Queue data for a file descriptor, or for appending to a file."""
+        with self._changed:
+            self._queue.append((destination, data))
+            self._backlog += len(data)
+            self._changed.notify_all()
+
+    def flush(self) -> None:
+        """Wait until everything has been written."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._queue)
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._queue)
+                destination, data = self._queue[0]
+            # A closed console or a full disk must not stop the training.
+            with suppress(OSError):
+                _write(destination, data)
+            with self._changed:
+                self._queue.popleft()
+                self._backlog -= len(data)
+                self._changed.notify_all()
+
+
+def _write(destination: int | Path, data: bytes) -> None:
+    if isinstance(destination, Path):
+        with destination.open("ab") as file:
+            file.write(data)
+        return
+    while data:
+        try:
+            data = data[os.write(destination, data) :]
+        except BlockingIOError:  # Another process that shares the console made it non-blocking.
+            select.select([], [destination], [])
+
+
+class RankStream:
+    """Distributes one stream of one rank.
+
+    Args:
+        write: Queues data for a destination.
+        console: File descriptor of the console, or ``None`` if the stream is not shown.
+        file: The rank's log file, or ``None`` if the stream is not redirected.
+        prefix: Prefix for the lines of a stream that is both shown and redirected.
+        filters: Such lines are also appended to ``filtered_<stream>.log`` if they contain one of these strings.
+    """
+
+    def __init__(
+        self,
+        write: Callable[[int | Path, bytes], None],
+        console: int | None,
+        file: Path | None,
+        prefix: str,
+        filters: tuple[str, ...],
+    ) -> None:
+        self._write, self._console, self._file = write, console, file
+        self._prefix = os.fsencode(prefix)
+        self._filters = [os.fsencode(text) for text in filters]
+        self._partial_line = b""
+        if file is not None:
+            write(file, b"")
+
+    def __call__(self, data: bytes) -> None:
+        """Distribute a chunk of output. An empty chunk marks the end of the stream."""
+        if self._file is None:
+            if self._console is not None:
+                self._write(self._console, data)
+            return
+        self._write(self._file, data)
+        if self._console is None:
+            return
+        lines = (self._partial_line + data).splitlines(keepends=True)
+        self._partial_line = lines.pop() if data and not data.endswith((b"\n", b"\r")) else b""
+        self._write(self._console, b"".join(self._prefix + line for line in lines))
+        if matches := [line for line in lines if any(text in line for text in self._filters)]:
+            filtered = self._file.parent.with_name(f"filtered_{self._file.name}")
+            self._write(filtered, b"".join(self._prefix + line for line in matches))

@@ -1,0 +1,145 @@
+"""The thread in a rank that reports its progress to the agent.
+
+The thread only observes: it reads torch's collective counters and the main thread's stack. It does not import modules
+or call into the script.
+"""
+
+from __future__ import annotations
+
+import _thread
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from reknit.core.events import Stall
+from reknit.worker.process.script_runner import is_launcher_frame
+
+from . import _compat, channel
+
+_INTERVAL = 0.25  # Seconds between two reports.
+_STACK_DEPTH = 25
+_ACTIVE_REPORTS = 2  # Reports with new collectives and no new imports, after which the script has started up.
+_QUIET_SECONDS = 10.0  # Time without new imports after which a script that runs no collectives has started up.
+
+
+def process_group_exists() -> bool:
+    """Return whether the script has initialized the default process group. Never imports torch."""
+    is_initialized = _distributed("is_initialized")
+    return is_initialized is not None and bool(is_initialized())
+
+
+def _distributed(name: str) -> Any:
+    """Return a function of ``torch.distributed``, or ``None`` if the script has not imported it yet."""
+    return getattr(sys.modules.get("torch.distributed"), name, None)
+
+
+class ProgressReporter:
+    """Reports the stack, stalls and the use of ``torch.distributed`` four times per second.
+
+    Args:
+        agent: The channel to the agent.
+        stall_after: Seconds without a collective after which the rank counts as stalled.
+        on_started_up: Called once, from the thread, when the script seems to have finished its imports.
+    """
+
+    def __init__(self, agent: socket.socket, stall_after: float, on_started_up: Callable[[], None] | None) -> None:
+        self._agent = agent
+        self._stall_after = stall_after
+        self._on_started_up = on_started_up
+        self._main_thread = threading.get_ident()
+        self._reporting = threading.Lock()
+        self._stopped = False
+        self._selected = False
+        self._activity: object = None
+        self._active_at = time.monotonic()
+        self._pending: tuple[str, str] | None = None
+        self._module_count = 0
+        self._imported_at = time.monotonic()
+        self._active_reports = 0
+
+    def start(self) -> None:
+        """Start the thread. It receives no signals and does not appear in ``threading.enumerate()``."""
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        _thread.start_new_thread(self._run, ())
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def stop(self) -> None:
+        """Stop reporting. When this returns, the thread makes no further call into torch."""
+        with self._reporting:
+            self._stopped = True
+
+    def _run(self) -> None:
+        sleep = time.sleep  # The script may patch the module.
+        while True:
+            sleep(_INTERVAL)
+            with self._reporting:
+                if self._stopped:
+                    return
+                try:
+                    self._report(time.monotonic())
+                except OSError:
+                    return  # The script has closed the channel's descriptor.
+
+    def _report(self, now: float) -> None:
+        frames = _frames(sys._current_frames().get(self._main_thread))  # noqa: SLF001 - Documented despite its name.
+        initializing = _is_initializing(frames)
+        initialized = process_group_exists()
+        if (initializing or initialized) and not self._selected:
+            self._selected = True
+            channel.send(self._agent, channel.Select("restart", "called torch.distributed.init_process_group()"))
+        activity = initializing, _compat.collective_counters() if initialized else []
+        active = activity != self._activity
+        if active:
+            self._activity, self._active_at, self._pending = activity, now, None
+        stall = self._stall(now - self._active_at, initializing=initializing, initialized=initialized)
+        channel.send(self._agent, channel.Progress(_format(frames), stall))
+        self._check_started_up(now, active=active and initialized)
+
+    def _stall(self, seconds: float, *, initializing: bool, initialized: bool) -> Stall | None:
+        if seconds < self._stall_after:
+            return None
+        if initializing:
+            return Stall(seconds=seconds, collective="init_process_group")
+        if self._pending is None:  # The lookup is slow, so it is done once per stall.
+            self._pending = (_compat.oldest_pending_collective() if initialized else None) or ("", "")
+        return Stall(seconds=seconds, collective=self._pending[0], shapes=self._pending[1])
+
+    def _check_started_up(self, now: float, *, active: bool) -> None:
+        if self._on_started_up is None:
+            return
+        if len(sys.modules) != self._module_count:
+            self._module_count, self._imported_at, self._active_reports = len(sys.modules), now, 0
+        elif active:
+            self._active_reports += 1
+        if self._active_reports >= _ACTIVE_REPORTS or now - self._imported_at >= _QUIET_SECONDS:
+            self._on_started_up()
+            self._on_started_up = None
+
+
+def _frames(innermost: FrameType | None) -> list[tuple[FrameType, int]]:
+    """Return the script's frames and their line numbers, innermost first."""
+    frames = list(traceback.walk_stack(innermost)) if innermost is not None else []
+    launcher = (index for index, (frame, _) in enumerate(frames) if is_launcher_frame(frame))
+    return frames[: next(launcher, None)]
+
+
+def _is_initializing(frames: list[tuple[FrameType, int]]) -> bool:
+    function = _distributed("init_process_group")
+    while hasattr(function, "__wrapped__"):
+        function = function.__wrapped__
+    code = getattr(function, "__code__", None)
+    return any(frame.f_code is code for frame, _ in frames)
+
+
+def _format(frames: list[tuple[FrameType, int]]) -> str:
+    lines = [
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
+        for frame, line in frames[:_STACK_DEPTH]
+    ]
+    return "\n".join(["Stack (most recent call last):", *reversed(lines)])

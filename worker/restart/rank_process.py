@@ -1,0 +1,186 @@
+"""The life of a rank process: wait for a rank, then run the script as ``python -u script.py`` would under torchrun.
+
+If the script selects ring mode, the process becomes a ring worker and continues in ``worker/session/process_main.py``.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import io
+import os
+import signal
+import socket
+import sys
+import traceback
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NoReturn
+
+from reknit.core import process_title
+from reknit.core.events import RankError
+from reknit.core.prctl import die_with_parent
+from reknit.core.settings.child_process_env import RANK, WORKER, WorkerContext, from_env
+from reknit.worker.process import mode, packages_to_preload, script_runner
+from reknit.worker.session import process_main
+
+from . import channel
+from .progress_reporter import ProgressReporter, process_group_exists
+
+_MAX_TRACEBACK_CHARACTERS = 16_000
+
+
+def main(
+    order: process_main.Order, stdout: Connection, stderr: Connection, agent: socket.socket, no_python: bool
+) -> NoReturn:
+    """Wait for the agent's ``Start`` message, run the script, and exit with its exit code.
+
+    Args:
+        order: The script and the context of the run.
+        stdout: Pipe to the agent for standard output.
+        stderr: Pipe to the agent for standard error.
+        agent: The channel to the agent.
+        no_python: Whether the script is a program to execute directly.
+    """
+    os.setsid()
+    die_with_parent(os.getppid())
+    _restore_default_signal_handlers()
+    os.environ[WORKER] = order.context
+    os.environ[RANK] = order.worker
+    context = from_env(WORKER, WorkerContext)
+    process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
+    script_runner.become_main_process()
+    script_runner.reseed()
+    for descriptor in (agent.fileno(), stdout.fileno(), stderr.fileno()):
+        os.set_inheritable(descriptor, False)
+    try:
+        start, descriptors = channel.receive(agent)
+    except EOFError:
+        os._exit(1)
+    assert isinstance(start, channel.Start)
+    _open_standard_streams(
+        {1: stdout.fileno(), 2: stderr.fileno()} | dict(zip(start.streams, descriptors, strict=True))
+    )
+    for descriptor in descriptors:
+        os.close(descriptor)
+    os.environ.update(start.environment)
+    args = [argument.replace("${local_rank}", str(start.local_rank)) for argument in order.args]
+    python_args = ["-u", *(["-m"] if order.module else []), order.script, *args]
+    if no_python:
+        _execute([order.script, *args])
+    if python := os.environ.get("PYTHON_EXEC"):
+        _execute([python, *python_args])
+    sys.orig_argv = [sys.executable, *python_args]
+    _Rank(order, start, agent, stdout, stderr).run(context, args)
+
+
+class _Rank:
+    """A running script, until it exits or selects ring mode."""
+
+    def __init__(
+        self,
+        order: process_main.Order,
+        start: channel.Start,
+        agent: socket.socket,
+        stdout: Connection,
+        stderr: Connection,
+    ) -> None:
+        self._order, self._start, self._agent = order, start, agent
+        self._pipes = stdout, stderr
+        self._pid = os.getpid()
+        self._is_ring_worker = False
+        record = functools.partial(packages_to_preload.keep, Path(start.imports_file)) if start.imports_file else None
+        self._reporter = ProgressReporter(agent, start.stall_after, record)
+
+    def run(self, context: WorkerContext, args: list[str]) -> NoReturn:
+        packages_to_preload.begin()
+        if self._start.imports_file:
+            packages_to_preload.record_import_order(self._start.environment, process_group_exists)
+        mode.on_select_ring(self._select_ring)
+        process_main.seed_generators(context)
+        self._reporter.start()
+        error = script_runner.run(self._order.script, args, module=self._order.module)
+        if self._is_ring_worker:
+            process_main.finish(error, must_join=True)
+        if os.getpid() == self._pid:  # A child that the script forked with os.fork() also returns here.
+            self._reporter.stop()
+            if error is not None and not isinstance(error, SystemExit):
+                with suppress(OSError):
+                    channel.send(self._agent, channel.Raised(describe(error)))
+        code = script_runner.report(error)
+        del error  # Its traceback keeps the script's objects alive, and they must be finalized.
+        # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.
+        # Returning would reach the `os._exit` with which multiprocessing ends its children.
+        ctypes.pythonapi.Py_Exit(code)
+        raise AssertionError("Py_Exit returned")
+
+    def _select_ring(self, reason: str) -> None:
+        if process_group_exists():
+            raise mode.MixedModesError(
+                f"the script {reason} after torch.distributed.init_process_group(), but a job cannot use both modes",
+                hint="remove the process group to use ring mode, or remove the ring API to use restart mode",
+            )
+        self._reporter.stop()
+        channel.send(self._agent, channel.Select("ring", reason))
+        channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.
+        self._agent.close()
+        packages_to_preload.stop_recording()
+        for name in (*self._start.environment, RANK):
+            os.environ.pop(name, None)
+        self._is_ring_worker = True
+        process_main.become_ring_worker(self._order, *self._pipes)
+
+
+def describe(error: BaseException) -> RankError:
+    """Return the description of an exception that the membership service needs to find the root cause."""
+    kind = type(error)
+    name = (
+        kind.__qualname__ if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}.{kind.__qualname__}"
+    )
+    message = traceback.format_exception_only(error)[0].partition(": ")[2].strip().partition("\n")[0]
+    frames = traceback.extract_tb(error.__traceback__)
+    quit_debugger = getattr(sys.modules.get("bdb"), "BdbQuit", ())
+    return RankError(
+        summary=f"{name}: {message[:500]}" if message else name,
+        traceback="".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:],
+        origin=f"{name} at {Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else name,
+        communication=_is_communication_error(error),
+        fatal=isinstance(error, (mode.MixedModesError, quit_debugger)),
+    )
+
+
+def _is_communication_error(error: BaseException) -> bool:
+    distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
+    # gloo has no exception type of its own. It raises a RuntimeError that names its source file.
+    return isinstance(error, distributed_error) or (type(error) is RuntimeError and "gloo/transport/" in str(error))
+
+
+def _restore_default_signal_handlers() -> None:
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def _open_standard_streams(descriptors: dict[int, int]) -> None:
+    """Replace the standard streams. Output is unbuffered, as with ``python -u``."""
+    for number, descriptor in descriptors.items():
+        os.dup2(descriptor, number)
+    encoding, errors = sys.stdout.encoding, sys.stdout.errors
+    stdin = open(0, encoding=encoding, errors=errors, closefd=False)  # noqa: SIM115
+    stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), encoding, errors, write_through=True)
+    stderr = io.TextIOWrapper(io.FileIO(2, "w", closefd=False), encoding, "backslashreplace", write_through=True)
+    for name, stream in (("stdin", stdin), ("stdout", stdout), ("stderr", stderr)):
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+
+
+def _execute(command: list[str]) -> NoReturn:
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that.
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], command)  # noqa: S606
+    except OSError as error:
+        print(f"failed to execute {command[0]}: {error.strerror}", file=sys.stderr)  # noqa: T201
+        os._exit(127)

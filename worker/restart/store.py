@@ -1,0 +1,34 @@
+"""The process that hosts the ``TCPStore`` of one attempt, as torchrun's agent does.
+
+It is a separate process so that the agent does not have to import torch, and so that the store outlives rank 0.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import select
+import signal
+import socket
+from typing import NoReturn
+
+from reknit.core import process_title
+from reknit.core.prctl import die_with_parent
+
+
+def serve(listener: socket.socket) -> NoReturn:
+    """Serve a new, empty store on a listening socket until the process is killed."""
+    die_with_parent(os.getppid())
+    # Slurm signals every process of a job. The ranks may need the store to save a checkpoint.
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    process_title.be("reknit store: torch.distributed's rendezvous store")
+    # Scripts that never connect, such as those in ring mode, should not pay for another import of torch.
+    select.select([listener], [], [])
+    host, port = listener.getsockname()[:2]
+    distributed = importlib.import_module("torch.distributed")
+    _store = distributed.TCPStore(
+        host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
+    while True:
+        signal.pause()
