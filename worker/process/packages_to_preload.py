@@ -10,13 +10,17 @@ A package may read the environment when it is imported. So what the script has c
 from __future__ import annotations
 
 import hashlib
+import inspect
 import os
+import random
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import FunctionType, ModuleType
+from typing import Any
 
 import msgspec
 
@@ -28,6 +32,7 @@ from .script_snapshot import is_the_users
 
 _before: dict[str, str] = {}
 _loaded: frozenset[str] = frozenset()
+_ENVIRONMENT_EVENTS = frozenset({"os.putenv", "os.unsetenv"})
 _OURS = "reknit."
 _NEVER_PRELOADED = ("reknit.transformers", "reknit.lightning")  # Importing them configures the worker.
 
@@ -40,24 +45,57 @@ class Imports(msgspec.Struct, frozen=True):
     taken: tuple[str, ...]  # packages that have taken something of ours by a library's name, and so are not as they are
     argv: tuple[str, ...]  # sys.argv
     environment: dict[str, str]  # variables that have changed since the start of the process -> digest of the value now
-    native: dict[str, str] = {}
-    """Extension module -> `environment_digest` at its import. Native code can read variables unobserved."""
+    omitted: str = ""  # Why `modules` ends early, if it does.
+    unseeded: int = 0
+    """How many of `modules` were imported before `random` was seeded. These may draw numbers from it at import."""
 
 
 class _ImportRecorder:
-    """A meta path finder that finds nothing, and records when each module was first imported."""
+    """Observes the order of a script's imports and of its changes to the environment.
+
+    It is a meta path finder that finds nothing, and an audit hook.
+    """
 
     def __init__(self, rank_variables: Iterable[str], is_distributed: Callable[[], bool]) -> None:
         self.rank_variables = tuple(rank_variables)
-        self.environments: dict[str, str] = {}  # Module -> `environment_digest`, in import order.
+        self.modules: list[str] = []  # In the order in which their import started.
+        self.roots: set[int] = set()  # Indexes of the modules whose import was not caused by importing a library.
         self.startup_packages: set[str] = set()
+        self.first_change: tuple[int, str] | None = None  # Number of modules at that time, and the variable.
+        self.seeded_at: int | None = None  # Number of modules when `random` was first found seeded.
         self._is_distributed = is_distributed
-        self._base = dict(os.environb)
+        random.random()  # The first draw after a seeding changes the key.
+        self._random_key = random_key()
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> None:
-        self.environments.setdefault(name, environment_digest(self._base))
+        if not _importing_library():
+            self.roots.add(len(self.modules))
+            if self.seeded_at is None and random_key() != self._random_key:
+                self.seeded_at = len(self.modules)
+        self.modules.append(name)
         if "." not in name and not self._is_distributed():
             self.startup_packages.add(name)
+
+    def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        # A change that a library makes at import is repeated when the library is preloaded.
+        if event in _ENVIRONMENT_EVENTS and self.first_change is None and not _importing_library():
+            name, *value = arguments
+            if os.environb.get(name) != (value[0] if value else None):
+                self.first_change = len(self.modules), os.fsdecode(name)
+
+
+def random_key() -> object:
+    """Return the state of `random` without its position. It changes on seeding, and otherwise every 624 draws."""
+    return random.getstate()[1][:-1]
+
+
+def _importing_library() -> bool:
+    """Return whether the calling thread is executing the top level of an installed module."""
+    return any(
+        frame.f_globals.get("__name__") != "__main__" and not is_the_users(frame.f_code.co_filename)
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+        if frame.f_code.co_name == "<module>"
+    )
 
 
 _recorder: _ImportRecorder | None = None
@@ -67,7 +105,9 @@ def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[
     """Record the imports of a rank, so that `keep` only lists what can be preloaded without a visible effect.
 
     Packages that the script first imports after it has created a process group are not listed, because they may be
-    imported conditionally, and loading them earlier would reorder their side effects.
+    imported conditionally, and loading them earlier would reorder their side effects. The list also ends before the
+    first import that loads native code after the script has changed the environment. Such code may read a variable
+    like `OMP_NUM_THREADS` when it is loaded, and that cannot be observed.
 
     Args:
         rank_variables: The environment variables that differ between ranks or attempts.
@@ -76,6 +116,7 @@ def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[
     global _recorder  # noqa: PLW0603 - A process runs one script.
     _recorder = _ImportRecorder(rank_variables, is_distributed)
     sys.meta_path.insert(0, _recorder)
+    sys.addaudithook(_recorder.audit)
 
 
 def stop_recording() -> None:
@@ -84,13 +125,6 @@ def stop_recording() -> None:
     # Another thread may be iterating over the list, so it is replaced rather than changed.
     sys.meta_path = [finder for finder in sys.meta_path if finder is not _recorder]
     _recorder = None
-
-
-def environment_digest(base: Mapping[bytes, bytes]) -> str:
-    """Return a digest of the differences between the current environment and `base`; empty if there are none."""
-    changes = dict(os.environb).items() ^ base.items()
-    changed = sorted({(name, os.environb.get(name, b"\0")) for name, _ in changes})
-    return hashlib.sha256(repr(changed).encode()).hexdigest()[:16] if changed else ""
 
 
 def begin() -> None:
@@ -132,16 +166,32 @@ def keep(file: Path) -> None:
 
 
 def _as_recorded(imports: Imports, recorder: _ImportRecorder) -> Imports:
-    installed_modules, environments = set(imports.modules), dict(recorder.environments)
-    ordered = [name for name in environments if name in installed_modules]
-    extensions = [name for name in ordered if str(sys.modules[name].__file__).endswith(tuple(EXTENSION_SUFFIXES))]
+    installed_modules, modules, omitted = set(imports.modules), list(recorder.modules), ""
+    if recorder.first_change is not None:
+        changed_at, variable = recorder.first_change
+        native = (
+            index for index in range(changed_at, len(modules)) if _is_extension(modules[index], installed_modules)
+        )
+        if (first_native := next(native, None)) is not None:
+            end = max((root for root in list(recorder.roots) if root <= first_native), default=0)
+            modules, omitted = modules[:end], f"the script sets {variable} before it imports {modules[end]}"
+
+    def listed(names: list[str]) -> tuple[str, ...]:
+        at_startup = (name for name in names if name.partition(".")[0] in recorder.startup_packages)
+        return tuple(dict.fromkeys(name for name in at_startup if name in installed_modules))
+
     return msgspec.structs.replace(
         imports,
-        modules=tuple(name for name in ordered if name.partition(".")[0] in recorder.startup_packages),
+        modules=listed(modules),
+        unseeded=len(listed(modules[: recorder.seeded_at])),
         taken=(),
         environment=imports.environment | dict.fromkeys(recorder.rank_variables, "differs between ranks"),
-        native={name: environments[name] for name in extensions},
+        omitted=omitted,
     )
+
+
+def _is_extension(name: str, installed_modules: set[str]) -> bool:
+    return name in installed_modules and str(sys.modules[name].__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 def beside(sources: str) -> Path:

@@ -111,9 +111,12 @@ def load(imports: Imports, without: frozenset[str]) -> None:
     os.environ.__class__ = _watched(watch)
     sys.argv = list(imports.argv)
     try:
-        for name in imports.modules:
+        for index, name in enumerate(imports.modules):
             if name.partition(".")[0] not in without and name not in sys.modules:
-                known, chance = set(sys.modules), _chance()
+                may_draw = index < imports.unseeded
+                random.seed()
+                random.random()  # The first draw after a seeding changes the key.
+                known, chance = set(sys.modules), _chance(may_draw=may_draw)
                 try:
                     importlib.import_module(name)
                 except Unfit:
@@ -121,7 +124,7 @@ def load(imports: Imports, without: frozenset[str]) -> None:
                 except BaseException:  # noqa: BLE001, S110 - the script imports it itself, and it raises there
                     pass
                 new = {one: sys.modules[one] for one in sys.modules.keys() - known}
-                watch.check(name, new, same_chance=chance.items() <= _chance().items())
+                watch.check(name, new, same_chance=chance.items() <= _chance(may_draw=may_draw).items())
     finally:
         os.environ.__class__ = watch.plain
         sys.meta_path.remove(watch)
@@ -141,16 +144,12 @@ class _Watch:
         self._threads = _threads()
         self._read: dict[str, tuple[str, ...]] = {}
         self._last = ""
-        self._native = imports.native
-        self._base = dict(os.environb)
 
     def find_spec(self, name: str, path: Any, target: ModuleType | None = None) -> ModuleSpec | None:  # noqa: ARG002
         """See `importlib.abc.MetaPathFinder`: finds nothing, but is asked first."""
         package = name.partition(".")[0]
         if package in self._without or package in self._own:
             raise Unfit(_importing(), f"it imports {package}" + ", which is yours" * (package in self._own))
-        if name in self._native and packages_to_preload.environment_digest(self._base) != self._native[name]:
-            raise Unfit((*_importing(), package), f"the script changes the environment before it imports {package}")
         if self._started_threads():
             raise Unfit((*_importing(), self._last), "it starts threads")
         self._last = package
@@ -231,8 +230,8 @@ def _accelerators() -> str:
     return ""
 
 
-def _chance() -> dict[str, Any]:
-    found: dict[str, Any] = {"random": random.getstate()}
+def _chance(*, may_draw: bool) -> dict[str, Any]:
+    found: dict[str, Any] = {"random": packages_to_preload.random_key() if may_draw else random.getstate()}
     if (numpy := sys.modules.get("numpy.random")) is not None:
         found["numpy"] = [str(part) for part in numpy.get_state()]
     if (torch := sys.modules.get("torch")) is not None:

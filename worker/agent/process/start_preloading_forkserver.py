@@ -7,6 +7,7 @@ from multiprocessing.connection import Connection, arbitrary_address  # type: ig
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 
+from reknit.core.wording import some
 from reknit.worker.agent import procfs
 from reknit.worker.process import packages_to_preload
 
@@ -35,6 +36,7 @@ class ImportsAhead:
         self._told: Connection | None = None
         self._first = 0
         self._path = ""
+        self._note = ""
         self.address = ""
         """Where workers can be forked with all that loaded; empty until then."""
 
@@ -52,6 +54,8 @@ class ImportsAhead:
         """
         self._attempts += 1
         imports = packages_to_preload.read(self._file)
+        if imports is not None and imports.omitted and self._attempts == 1:
+            self._note = f"new workers start more slowly, because {imports.omitted}"
         if imports is None or len(imports.modules) < _WORTH:
             self._attempts = _ATTEMPTS
             return
@@ -72,6 +76,9 @@ class ImportsAhead:
 
     def look(self) -> str:
         """Hear what the process has to say; return what a person should know of it."""
+        if self._note:
+            note, self._note = self._note, ""
+            return note
         if self._told is None or self.address or not self._told.poll():
             return ""
         try:
@@ -85,7 +92,7 @@ class ImportsAhead:
         packages, why = told
         self._without |= frozenset(packages)
         self.again()
-        return f"{', '.join(packages)} can't be loaded ahead of time, each new worker imports it: {why}"
+        return f"new workers start more slowly, because {some(packages, 4)} cannot be preloaded: {why}"
 
     def alone_gone(self) -> bool:
         """True if this process has ended, but not the one that forked it."""

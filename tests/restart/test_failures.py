@@ -1,0 +1,125 @@
+"""Failures and hangs of real ranks on one node."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from support.agents import until
+from support.launchers import Place
+from support.restart_jobs import JOB, TIMEOUT, RestartJob
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def test_each_kind_of_failure_is_attributed_to_its_rank_and_restarts_all_ranks(place: Place) -> None:
+    job = RestartJob(place)
+    node = job.start_node("--nproc-per-node", "3", "--stuck-after", "8")
+    ranks = job.ranks(0, 3)
+    status = until(lambda: (found := job.status())["mode"] == "restart" and found, "restart mode", TIMEOUT)
+    assert [(w["rank"], w["pid"], w["state"]) for w in status["workers"]] == [
+        (rank, record["pid"], "active") for rank, record in enumerate(ranks)
+    ]
+    assert not any(record["preloaded"] for record in ranks)
+    job.wait_for_preloading()
+
+    os.kill(ranks[1]["pid"], signal.SIGKILL)
+    ranks = job.ranks(1, 3)
+    assert job.status()["failure"]["rank"] == 1
+    for generator in range(2):  # Forked ranks must not share the state of torch's or NumPy's generator.
+        assert len({record["random"][generator] for record in ranks}) == 3
+
+    # The other ranks lose their connections, and exit, before this rank has reported anything.
+    job.command(2, "dist.destroy_process_group(); raise ValueError('bad batch')")
+    ranks = job.ranks(2, 3)
+    failure = job.status()["failure"]
+    assert (failure["rank"], failure["traceback"].splitlines()[-1]) == (2, "ValueError: bad batch")
+    assert all(record["preloaded"] for record in ranks)
+
+    os.kill(ranks[0]["pid"], signal.SIGSTOP)
+    job.ranks(3, 3)
+    failure = job.status()["failure"]
+    assert failure["rank"] == 0
+    assert "stopped by a signal" in failure["error"]
+
+    job.command(1, "long_evaluation()")
+    job.ranks(4, 3)
+    failure = job.status()["failure"]
+    assert failure["rank"] == 1
+    assert "in long_evaluation" in failure["traceback"]
+
+    job.command(2, "dist.barrier()")  # This rank skips the all-reduce, and goes on to another collective.
+    job.ranks(5, 3)
+    failure = job.status()["failure"]
+    assert failure["rank"] == 2
+    assert "rank 2 called barrier" in failure["error"]
+
+    job.finish(node)
+    assert "5 restarts" in node.err[-1]
+    assert "worker.died" in place.call("trace", "--job", JOB).shown
+
+
+def test_hang_only_raises_an_alert_by_default(place: Place) -> None:
+    job = RestartJob(place)
+    node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1")
+    job.ranks(0, 2)
+    job.command(0, "long_evaluation()")
+
+    def alerts() -> list[dict[str, str]]:
+        return [alert for alert in job.status()["alerts"] if alert["alert"] == "rank-hung"]
+
+    (alert,) = until(lambda: [a for a in alerts() if "in long_evaluation" in a["details"]], "the alert", TIMEOUT)
+    assert alert["reason"].startswith("rank 0 did not reach all_reduce")
+    place.open("evaluated")
+    until(lambda: not alerts(), "the alert is cleared", TIMEOUT)
+    job.finish(node)
+    assert job.status()["world"]["restarts"] == 0
+
+
+def test_repeated_failure_ends_the_job_and_the_last_lines_name_it(place: Place) -> None:
+    place.script("train.py", "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')")
+    run = place.call("run", "train.py", code=1)
+    assert run.out == ["attempt 0", "attempt 1"]
+    assert "FileNotFoundError" in run.err[-1]
+    assert "data.bin" in run.err[-1]
+
+
+def test_finished_ranks_start_again_when_another_rank_fails(place: Place) -> None:
+    place.script(
+        "train.py",
+        """
+import os, pathlib, sys, time
+rank, attempt = os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]
+pathlib.Path(f"ran-{attempt}-{rank}").touch()
+while rank == "1" and not pathlib.Path(f"ran-{attempt}-0").exists():
+    time.sleep(0.01)
+sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
+""",
+    )
+    run = place.call("run", "--nproc-per-node", "2", "train.py")
+    assert sorted(file.name for file in place.folder.glob("ran-*")) == ["ran-0-0", "ran-0-1", "ran-1-0", "ran-1-1"]
+    assert "exited with code 3" in run.shown
+
+
+def test_restart_does_not_preload_torch_if_the_script_configures_it_first(place: Place) -> None:
+    place.script(
+        "train.py",
+        """
+import os, pathlib, time
+os.environ["OMP_NUM_THREADS"] = "2"
+import torch, torch.distributed as dist
+dist.init_process_group("gloo")
+print(f"threads {torch.get_num_threads()}")
+while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    assert not pathlib.Path("fail").exists()
+    dist.barrier()
+    time.sleep(0.02)
+""",
+    )
+    run = place.start("run", "train.py", env=place.env | {"OMP_NUM_THREADS": "1"})
+    run.until("the script sets OMP_NUM_THREADS before it imports torch", TIMEOUT)
+    place.open("fail")
+    assert run.wait(TIMEOUT) == 0
+    assert run.out[0] == run.out[1] == f"threads {min(2, os.cpu_count())}"

@@ -1,0 +1,66 @@
+"""A rank behaves like `python -u script.py`, which is the reference in each test."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import zipapp
+
+import pytest
+
+from support.launchers import Place
+
+PROBE = """
+import atexit, gzip, multiprocessing, os, pickle, signal, sys, threading, time
+
+class Result:
+    pass
+
+def child(queue):
+    queue.put(Result())
+
+def late():
+    time.sleep(0.2)
+    print("thread finished")
+
+if __name__ == "__main__":
+    print(sys.argv, sys.path[0], sys.orig_argv[1:], __file__, __package__, __spec__ and __spec__.name, sorted(globals()))
+    print(multiprocessing.current_process().name, multiprocessing.get_start_method(), len(threading.enumerate()))
+    print([signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGCHLD)])
+    print(signal.pthread_sigmask(signal.SIG_BLOCK, []), signal.set_wakeup_fd(-1), sys.stdout.write_through)
+    print("torch" in sys.modules, "numpy" in sys.modules, sys.stdin.read())
+    if __spec__ is None or __spec__.name == "probe":
+        context = multiprocessing.get_context("spawn")
+        queue = context.SimpleQueue()
+        context.Process(target=child, args=(queue,)).start()
+        print(type(queue.get()) is Result)
+    never_closed = open("text", "w")
+    never_closed.write("flushed at exit")
+    atexit.register(lambda: print("atexit", len(pickle.dumps(Result()))))
+    threading.Thread(target=late).start()
+    sys.stdout.write("no newline")
+"""
+
+
+@pytest.mark.parametrize("command", [("probe.py",), ("-m", "probe"), ("-m", "package"), ("package",), ("package.pyz",)])
+def test_script_sees_what_python_gives_it(place: Place, command: tuple[str, ...]) -> None:
+    place.script("probe.py", PROBE)
+    (place.folder / "package").mkdir()
+    place.script("package/__main__.py", PROBE)
+    zipapp.create_archive(place.folder / "package")
+    arguments = (*command, "--lr", "0.1")
+    expected = subprocess.run(
+        [sys.executable, "-u", *arguments], cwd=place.folder, input="", capture_output=True, text=True, check=True
+    )
+    (place.folder / "text").unlink()
+    assert place.call("run", *arguments).out == expected.stdout.splitlines()
+    assert (place.folder / "text").read_text() == "flushed at exit"
+
+
+def test_output_is_complete_when_the_reader_is_slow(place: Place) -> None:
+    place.script("train.py", "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()")
+    slow_reader = f"{sys.executable} -m reknit.cli run train.py 2>/dev/null | (sleep 8; wc -c)"
+    counted = subprocess.run(
+        ["sh", "-c", slow_reader], cwd=place.folder, env=place.env, capture_output=True, check=True
+    )
+    assert int(counted.stdout) == 200_000 * 100

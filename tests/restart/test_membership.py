@@ -1,0 +1,275 @@
+"""The membership service's decisions in restart mode, without processes."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from reknit.core.events import (
+    AgentJoined,
+    AgentLeft,
+    JobFinished,
+    JobStopAsked,
+    JobSubmitted,
+    Member,
+    ModeSelected,
+    NodeHeld,
+    NodePulse,
+    NodeReady,
+    RankError,
+    Stall,
+    WorkerExited,
+    WorkerFailed,
+    WorkerLeaving,
+    WorkerPulse,
+    WorldChanged,
+)
+from reknit.core.run.hangs import find_hang
+from reknit.services.membership.decide import decide
+from reknit.services.membership.state.view import View
+from support.services.desk import Desk
+
+VALUE_ERROR = RankError(summary="ValueError: bad batch", traceback="Traceback", origin="ValueError at train.py:7")
+PEER_LOST = RankError(summary="RuntimeError: Connection closed", traceback="", origin="gloo", communication=True)
+
+
+class Cluster:
+    """Plays the agents of a job with two ranks per node."""
+
+    def __init__(self, nodes: str, **spec: Any) -> None:
+        self.desk = Desk(decide, View("j", "membership"))
+        self.alive: list[str] = []
+        self.stalls: dict[int, Stall] = {}
+        self._incarnations = itertools.count(1)
+        size = {"min_nodes": len(nodes), "max_nodes": len(nodes), "nproc_per_node": 2, "stuck_after": 0}
+        self.desk.publish(JobSubmitted(run="r", script="train.py", mode="undecided", **size | spec))
+        self.join(nodes)
+
+    @property
+    def attempts(self) -> list[WorldChanged]:
+        return [world for world in self.desk.events(WorldChanged) if world.status == "running"]
+
+    @property
+    def layout(self) -> str:
+        """The node of each rank of the latest attempt."""
+        return "".join(member.node for member in self.attempts[-1].members)
+
+    @property
+    def failures(self) -> list[WorkerFailed]:
+        return self.desk.events(WorkerFailed)
+
+    @property
+    def end(self) -> JobFinished | None:
+        return next(iter(self.desk.events(JobFinished)), None)
+
+    def join(self, nodes: str) -> None:
+        for node in nodes:
+            self.desk.publish(AgentJoined(node=node, run="r", host=node, pid=1, nproc=2))
+            self.alive.append(node)
+        self.ready(nodes)
+
+    def ready(self, nodes: str, node_rank: int = -1) -> None:
+        for node in nodes:
+            members = tuple(
+                Member(worker=f"{node}-{i}", incarnation=next(self._incarnations), node=node, pid=2, address="h:1")
+                for i in range(2)
+            )
+            self.desk.publish(NodeReady(node=node, run="r", members=members, node_rank=node_rank))
+        self.wait(0.25)
+
+    def wait(self, seconds: float) -> None:
+        for _ in range(round(seconds * 4)):
+            members = self.attempts[-1].members if self.attempts else ()
+            for node in self.alive:
+                ranks = tuple(
+                    WorkerPulse(m.worker, m.incarnation, 0, 0, 0, stall=self.stalls.get(rank))
+                    for rank, m in enumerate(members)
+                    if m.node == node
+                )
+                self.desk.pulse(NodePulse(node=node, ranks=ranks))
+            self.desk.tick()
+
+    def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:
+        m = self.attempts[-1].members[rank]
+        self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, expected=expected, error=error))
+        self.wait(0.25)
+
+    def stop_others(self, *but: int) -> None:
+        for rank in range(len(self.layout)):
+            if rank not in but:
+                self.exit(rank, -15, expected=True)
+
+    def fail(self, rank: int, code: int = 1, error: RankError | None = VALUE_ERROR) -> None:
+        nodes = "".join(dict.fromkeys(self.layout))
+        self.exit(rank, code, error)
+        self.stop_others(rank)
+        self.ready(nodes)
+
+
+def test_run_completes_when_all_ranks_exit_with_zero() -> None:
+    cluster = Cluster("ab")
+    for rank in range(4):
+        assert cluster.end is None
+        cluster.exit(rank, 0, expected=True)
+    assert cluster.end.outcome == "completed"
+
+
+def test_fixed_size_job_waits_for_a_replacement_and_keeps_ranks_on_their_nodes() -> None:
+    cluster = Cluster("abc")
+    cluster.alive.remove("a")
+    for rank in range(2, 6):
+        cluster.exit(rank, 1, PEER_LOST)
+    cluster.ready("bc")
+    cluster.wait(120)
+    assert len(cluster.attempts) == 1
+    assert "node a was lost" in cluster.failures[0].error
+    assert "1 more node" in cluster.desk.events(WorldChanged)[-1].awaiting
+    cluster.join("d")
+    assert cluster.layout == "ddbbcc"
+
+
+def test_elastic_job_shrinks_without_waiting_and_grows_without_counting_a_restart() -> None:
+    cluster = Cluster("ab", min_nodes=1)
+    cluster.desk.publish(AgentLeft(node="b", reason="its agent ended"))
+    cluster.stop_others(2, 3)
+    cluster.ready("a")
+    assert (cluster.layout, cluster.attempts[-1].restarts) == ("aa", 1)
+    cluster.join("c")
+    cluster.exit(0, 1, PEER_LOST)
+    cluster.stop_others(0)
+    cluster.ready("a")
+    assert (cluster.layout, cluster.attempts[-1].restarts) == ("aacc", 1)
+
+
+def test_spare_node_causes_no_restart_and_replaces_a_drained_node() -> None:
+    cluster = Cluster("ab")
+    cluster.join("c")
+    cluster.wait(10)
+    assert len(cluster.desk.events(WorldChanged)) == 1
+    leaving = cluster.attempts[-1].members[0]
+    cluster.desk.publish(WorkerLeaving(leaving.worker, leaving.incarnation, reason="node a left"))
+    for rank in range(4):
+        cluster.exit(rank, 0, expected=True)  # The script saves and exits on SIGTERM. The run is not complete.
+    cluster.desk.publish(AgentLeft(node="a"))
+    cluster.ready("b")
+    assert (cluster.layout, cluster.failures, cluster.end) == ("ccbb", [], None)
+
+
+def test_node_rank_determines_the_order() -> None:
+    cluster = Cluster("", min_nodes=2, max_nodes=2)
+    for node, node_rank in (("a", 1), ("b", 0)):
+        cluster.desk.publish(AgentJoined(node=node, run="r", host=node, pid=1, nproc=2))
+        cluster.alive.append(node)
+        cluster.ready(node, node_rank)
+    assert cluster.layout == "bbaa"
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_root_cause_does_not_depend_on_the_order_of_exits(order: tuple[int, ...]) -> None:
+    cluster = Cluster("ab")
+    exits = [(0, 1, PEER_LOST), (1, -6, None), (2, 1, VALUE_ERROR)]
+    for index in order:
+        cluster.exit(*exits[index])
+    cluster.stop_others(0, 1, 2)
+    assert [(failure.rank, failure.traceback) for failure in cluster.failures] == [(2, "Traceback")]
+
+
+def test_same_failure_twice_in_a_row_fails_the_run() -> None:
+    cluster = Cluster("a")
+    cluster.fail(0)
+    cluster.fail(1, -11, None)
+    cluster.fail(0)
+    assert cluster.end is None
+    cluster.fail(1)
+    assert (cluster.end.outcome, cluster.end.root_worker) == ("failed", "a-1")
+
+
+def test_external_kills_do_not_count_as_a_repeated_failure() -> None:
+    cluster = Cluster("a")
+    for _ in range(10):
+        cluster.fail(0, -9, None)
+    assert (cluster.end, cluster.attempts[-1].restarts) == (None, 10)
+
+
+@pytest.mark.parametrize("limit", [0, 3])
+def test_max_restarts_is_an_exact_limit(limit: int) -> None:
+    cluster = Cluster("a", max_restarts=limit, stop_on_repeat=False)
+    while cluster.end is None:
+        cluster.fail(0)
+    assert [attempt.restarts for attempt in cluster.attempts] == list(range(limit + 1))
+
+
+def test_node_that_fails_twice_is_quarantined_and_a_script_error_still_ends_the_run() -> None:
+    cluster = Cluster("ab")
+    cluster.join("c")
+    cluster.fail(0)
+    cluster.fail(0)
+    assert [held.node for held in cluster.desk.events(NodeHeld)] == ["a"]
+    assert (cluster.layout, cluster.end) == ("ccbb", None)
+    cluster.fail(0)
+    assert cluster.end.outcome == "failed"
+
+
+def test_broker_outage_is_not_a_node_failure() -> None:
+    cluster = Cluster("ab")
+    cluster.desk.tick(45)
+    cluster.wait(20)
+    assert len(cluster.desk.events(WorldChanged)) == 1
+
+
+@pytest.mark.parametrize(("stuck_after", "ranks"), [(0, []), (60, []), (20, [1])])
+def test_hang_restarts_the_ranks_only_after_stuck_after(stuck_after: float, ranks: list[int]) -> None:
+    cluster = Cluster("a", stuck_after=stuck_after)
+    cluster.stalls = {0: Stall(seconds=30, collective="all_reduce #3"), 1: Stall(seconds=30, stack="evaluate")}
+    cluster.wait(1)
+    assert [failure.rank for failure in cluster.failures] == ranks
+
+
+def test_stop_request_ends_the_run_as_stopped() -> None:
+    cluster = Cluster("a")
+    cluster.desk.publish(JobStopAsked())
+    for rank in range(2):
+        cluster.exit(rank, 0, expected=True)
+    assert cluster.end.outcome == "stopped"
+
+
+@pytest.mark.parametrize("modes", [("ring", "restart"), ("restart", "ring")])
+def test_mixed_modes_fail_the_run(modes: tuple[Any, Any]) -> None:
+    cluster = Cluster("a")
+    cluster.desk.publish(*(ModeSelected("r", mode, f"a-{index}", "called it") for index, mode in enumerate(modes)))
+    cluster.wait(0.25)
+    assert cluster.end.outcome == "failed"
+
+
+def test_restarted_service_has_the_same_state() -> None:
+    cluster = Cluster("ab")
+    cluster.fail(2)
+    cluster.exit(0, -9)
+    assert cluster.desk.replayed(View("j", "other")).record == cluster.desk.state.record
+
+
+def waits(collective: str, shapes: str = "") -> Stall:
+    return Stall(seconds=40, collective=collective, shapes=shapes)
+
+
+@pytest.mark.parametrize(
+    ("stalls", "rank"),
+    [
+        ([waits("all_reduce"), Stall(seconds=40), waits("all_reduce")], 1),
+        ([waits("all_reduce"), waits("all_reduce"), None], 2),
+        ([waits("all_reduce"), waits("all_reduce"), waits("barrier")], 2),
+        ([waits("all_reduce", "[4]"), waits("all_reduce", "[8]"), waits("all_reduce", "[4]")], 1),
+        ([Stall(seconds=40), Stall(seconds=40)], None),
+        ([Stall(seconds=10, collective="barrier"), Stall(seconds=40)], None),
+    ],
+)
+def test_find_hang_names_the_rank_that_the_others_wait_for(stalls: list[Stall | None], rank: int | None) -> None:
+    hang = find_hang(stalls, 30)
+    assert (hang.rank if hang else None) == rank
+
+
+def test_find_hang_names_both_ranks_when_there_is_no_majority() -> None:
+    description = find_hang([waits("all_reduce"), waits("barrier")], 30).description
+    assert "rank 0 waits in all_reduce, rank 1 waits in barrier" in description

@@ -1,0 +1,52 @@
+"""Real jobs in restart mode that run `scripts/scripted_rank.py`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from support.agents import until
+from support.launchers import Command, Place
+
+SCRIPT = Path(__file__).parent / "scripts" / "scripted_rank.py"
+JOB = "scripted"
+TIMEOUT = 180.0  # Only reached if a test fails.
+
+
+class RestartJob:
+    """A job whose nodes all run on this machine."""
+
+    def __init__(self, place: Place) -> None:
+        self.place = place
+
+    def start_node(self, *flags: str, env: dict[str, str] | None = None) -> Command:
+        return self.place.start("run", "--job", JOB, *flags, str(SCRIPT), env=self.place.env | (env or {}))
+
+    def ranks(self, restarts: int, size: int) -> list[dict[str, Any]]:
+        """Wait until all ranks of an attempt have started, and return and delete what they recorded."""
+        files = [self.place.folder / f"started-{restarts}-{size}-{rank}.json" for rank in range(size)]
+        try:
+            until(lambda: all(file.exists() for file in files), f"{size} ranks after {restarts} restarts", TIMEOUT)
+        except AssertionError as error:
+            raise AssertionError("\n".join([str(error), *(c.shown for c in self.place.commands)])) from None
+        records = [json.loads(file.read_text()) for file in files]
+        for file in files:
+            file.unlink()
+        return records
+
+    def command(self, rank: int, code: str) -> None:
+        draft = self.place.script("command", code)
+        draft.rename(draft.with_name(f"command-{rank}"))
+
+    def status(self) -> dict[str, Any]:
+        return self.place.json("status", "--job", JOB)
+
+    def wait_for_preloading(self, nodes: int = 1) -> None:
+        until(lambda: len(self.place.pids("has loaded what the script imports")) == nodes, "preloading", TIMEOUT)
+
+    def finish(self, *nodes: Command) -> None:
+        self.place.open("finish")
+        for node in nodes:
+            assert node.wait(TIMEOUT) == 0, node.shown
+        self.place.nothing_left()
