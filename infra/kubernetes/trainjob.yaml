@@ -5,7 +5,7 @@ metadata:
   name: reknit
   labels: { trainer.kubeflow.org/framework: torch }
 spec:
-  # gives each pod PET_NNODES, PET_NPROC_PER_NODE and PET_NODE_RANK
+  # Sets PET_NNODES, PET_NPROC_PER_NODE and PET_NODE_RANK. REKNIT_NATS takes precedence over PET_MASTER_ADDR.
   mlPolicy: { numNodes: 1, torch: {} }
   template:
     spec:
@@ -31,8 +31,8 @@ spec:
                   containers:
                     - name: node
                       image: reknit:0.1
-                      # goes on with one node; the TrainJob's args follow, and may say another --nnodes
-                      command: [reknit, run, "--nnodes=1:$(PET_NNODES)", "--node=node-$(PET_NODE_RANK)"]
+                      # The job has PET_NNODES nodes. For an elastic job, add --nnodes=MIN:MAX to the TrainJob's args.
+                      command: [reknit, run, "--node=node-$(PET_NODE_RANK)"]
                       env:
                         - name: REKNIT_JOB
                           valueFrom: { fieldRef: { fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']" } }

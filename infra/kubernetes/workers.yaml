@@ -1,6 +1,7 @@
 # One job of up to four nodes, a pod each. An indexed Job and no StatefulSet: a StatefulSet would start a pod again that
 # has finished its training. A pod that dies is replaced and joins the running job; until then the others train on. A pod
 # that is told to end (a drained machine, a preemption) leaves at a step boundary: nothing is computed again.
+# That describes ring mode, which the example uses. In restart mode, all ranks restart whenever a pod leaves or joins.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -35,7 +36,7 @@ spec:
           args:
             - run
             - --job=digits
-            # goes on with two pods, takes four
+            # Trains with two to four pods. Use --nnodes=4 if the script needs a fixed world size.
             - --nnodes=2:4
             - --nproc-per-node=1
             # a pod that replaces another is the same node come back

@@ -1,13 +1,12 @@
 #!/bin/bash
 # One Slurm job of several nodes (docs/slurm.md):  sbatch -J NAME -N 4 nodes.sbatch [FLAGS OF reknit run] train.py [ARGS]
 #SBATCH --ntasks-per-node=1
-#SBATCH --no-kill
 #SBATCH --requeue
 #SBATCH --dependency=singleton
 #SBATCH --open-mode=append
 #SBATCH --signal=B:USR1@120
 
-export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-1:$SLURM_JOB_NUM_NODES}
+export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-$SLURM_JOB_NUM_NODES}
 export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}/reknit-data-$UID}
 export ENDPOINT_FILE=${REKNIT_HOME:-$HOME/.local/state/reknit}/jobs/$REKNIT_JOB/endpoint.json
 rm -f "$ENDPOINT_FILE"  # that of the start before names another machine

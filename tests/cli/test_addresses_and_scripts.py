@@ -12,11 +12,10 @@ from reknit.cli.find_or_start_broker import given
 from reknit.cli.launch import local_addresses
 from reknit.cli.launch.enter_job import size, workers_of
 from reknit.cli.launch.find_script import find
-from reknit.cli.launch.run_spec import job_name
+from reknit.cli.launch.run_spec import random_name
 from reknit.core.errors import UsageError
 from reknit.core.events import JobSubmitted
 from reknit.core.settings.child_process_env import Endpoint
-from reknit.core.settings.resolve import resolve
 
 
 @pytest.mark.parametrize(
@@ -84,11 +83,9 @@ def test_node_names_from_host_names(monkeypatch: pytest.MonkeyPatch, host: str, 
 def test_job_names_are_the_scripts_and_unique(tmp_path: Path) -> None:
     file = tmp_path / "my train (2).py"
     file.write_text("")
-    found = resolve({}, {}, tmp_path)
-    names = {job_name(found, find(str(file), (), module=False)) for _ in range(20)}
+    names = {random_name(find(str(file), (), module=False).stem) for _ in range(20)}
     assert len(names) > 15
     assert all(name.startswith("my-train--2-") for name in names)
-    assert job_name(resolve({"job": "j"}, {}, tmp_path), find(str(file), (), module=False)) == "j"
 
 
 @pytest.mark.parametrize(

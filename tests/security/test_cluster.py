@@ -124,6 +124,5 @@ def test_mistakes_are_told_with_the_next_thing_to_do(place: Place) -> None:
         ("service shards --nats a.json", 77, "not service"),
         ("status --nats open.json", 2, "chmod 600"),
         ("status --nats torn.json", 2, "cannot be read"),
-        ("run --restart s.py", 2, "--no-encrypt-links"),
     ):
         assert words in place.call(*command.split(), code=code).shown

@@ -33,6 +33,9 @@ def main() -> None:
     Until all is loaded Ctrl-C ends it at once, with one line; then a verb answers for it itself.
     """
     _open_streams()
+    if sys.argv[1:2] == ["run"]:  # These signals are meant for the ranks, which do not exist yet.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        signal.signal(signal.SIGUSR2, signal.SIG_IGN)
     default = signal.getsignal(signal.SIGINT)
     if default is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupted)

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from reknit.core.broker.broker_files import Credentials
 from reknit.core.broker.nats_server import Broker
 from reknit.core.bus import timer_coalescing
 from reknit.core.bus.bus import Bus
@@ -75,6 +76,8 @@ class Plane:
         self._names = (*SERVICES, STANDBY) if standby else SERVICES
         self._services = {name: _Service(time.monotonic()) for name in self._names}
         self._host = loopback()
+        self._port = 0
+        self._credentials: Credentials | None = None
         self._wrong = ""
 
     @property
@@ -105,6 +108,10 @@ class Plane:
         """Use a broker that somebody else keeps."""
         self._endpoint = endpoint
 
+    def configure(self, endpoint: Endpoint, host: str, port: int, credentials: Credentials) -> None:
+        """Fix the address and the credentials of the broker, whichever process starts it."""
+        self._endpoint, self._host, self._port, self._credentials = endpoint, host, port, credentials
+
     def own(self, who: str, *, host: str = "", port: int = 0, patient: bool = True) -> bool:
         """Become the keeper of the folder's broker and start it; False if another process is that.
 
@@ -123,14 +130,19 @@ class Plane:
             return False
         try:
             self._broker = find_or_start_broker.start_broker(
-                self.folder, host=self._host, port=port, any_port=self._endpoint is None
+                self.folder,
+                host=self._host,
+                port=port or self._port,
+                any_port=self._endpoint is None,
+                credentials=self._credentials,
             )
         except BaseException:
             self._held.close()
             raise
         self.ours = True
-        self._endpoint = self._broker.endpoint
-        self.folder.keep_endpoint(self._endpoint)
+        if self._credentials is None:
+            self._endpoint = self._broker.endpoint
+        self.folder.keep_endpoint(self.endpoint)
         return True
 
     async def own_or_join(self, who: str, *, host: str = "", port: int = 0) -> None:
@@ -156,10 +168,17 @@ class Plane:
 
     async def serve(self, bus: Bus) -> None:
         """Start the services that are missing: all of them beside a broker of ours, else those that do not answer."""
+        if self._is_guest:
+            return
         there = set() if self.ours else await self._answering(bus)
         for name in self._names:
             if name not in there:
                 await self._start(name)
+
+    @property
+    def _is_guest(self) -> bool:
+        """True if another launcher hosts the rendezvous. That launcher runs the services for as long as the broker."""
+        return self._credentials is not None and not self.ours
 
     @property
     def _may_serve(self) -> bool:
@@ -224,7 +243,7 @@ class Plane:
                 self._say(f"the broker cannot be started again: {error}", True)
                 await asyncio.sleep(pause)
                 pause = min(5.0, pause * 2)
-            if time.monotonic() - asked >= ASK_EVERY and bus.connected:
+            if time.monotonic() - asked >= ASK_EVERY and bus.connected and not self._is_guest:
                 await self._watch_services(bus)
                 asked = time.monotonic()
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from reknit.core.broker.broker_files import Credentials
 from reknit.core.broker.nats_server import Broker
 from reknit.core.discovery.address import join
 from reknit.core.discovery.address_family import loopback
@@ -117,7 +118,14 @@ def folder_of(home: Home, job: JobFolder) -> ControlFolder | None:
     return None
 
 
-def start_broker(folder: ControlFolder, *, port: int = 0, host: str = "", any_port: bool = False) -> Broker:
+def start_broker(
+    folder: ControlFolder,
+    *,
+    port: int = 0,
+    host: str = "",
+    any_port: bool = False,
+    credentials: Credentials | None = None,
+) -> Broker:
     """Start the broker over a folder's store; the caller holds the folder's control.
 
     Port 0: the one it had before, or a free one. With `any_port` a free one also where somebody else has taken that.
@@ -125,7 +133,12 @@ def start_broker(folder: ControlFolder, *, port: int = 0, host: str = "", any_po
     wait_for_store(folder.store)
     secure = Home(folder.home).secure
     broker = Broker(
-        folder.store, port, host=host or loopback(), die_with_parent=True, secure=secure if secure.exists() else None
+        folder.store,
+        port,
+        host=host or loopback(),
+        die_with_parent=True,
+        secure=secure if secure.exists() else None,
+        credentials=credentials,
     )
     try:
         broker.start()

@@ -19,11 +19,9 @@ from reknit.core.settings.settings import NAMES, Settings, about, doc_of
 
 JobFlag = Annotated[
     str | None,
-    typer.Option("--job", "--rdzv-id", "-j", metavar="NAME", help="Name of the job; by default the most recent one."),
+    typer.Option("--job", "-j", metavar="NAME", help="Name of the job; by default the most recent one."),
 ]
-NatsFlag = Annotated[
-    str | None, typer.Option("--nats", "--rdzv-endpoint", metavar="URL", help=doc_of("nats"), show_default=False)
-]
+NatsFlag = Annotated[str | None, typer.Option("--nats", metavar="URL", help=doc_of("nats"), show_default=False)]
 JsonFlag = Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")]
 JsonLinesFlag = Annotated[
     bool, typer.Option("--json", help="One JSON document on stdout; with --follow one line an event.")

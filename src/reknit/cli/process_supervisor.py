@@ -28,6 +28,7 @@ from reknit.core.status.explain_exit_status import signal_name
 
 _TAIL = 4096
 _CHUNK = 65536
+USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,6 +39,7 @@ class Program:
     argv: tuple[str, ...]  # absolute program first
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)  # added to our own environment
     log: Path | None = None  # file that stdout and stderr are appended to; None: lines go to the keeper's `lines`
+    pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
 
 
 def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None = None) -> Program:
@@ -220,6 +222,8 @@ class Keeper:
         out: int = asyncio.subprocess.PIPE
         if program.log is not None:
             out = os.open(program.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        # Schedulers send these signals to warn the ranks. They must not terminate a program that is still starting.
+        signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
         try:
             process = await asyncio.create_subprocess_exec(
                 *mortal(program.argv),
@@ -228,8 +232,10 @@ class Keeper:
                 stderr=out,
                 env={**os.environ, **program.env},
                 start_new_session=True,
+                pass_fds=program.pass_fds,
             )
         finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
             if program.log is not None:
                 os.close(out)
         self._processes[program.name] = process

@@ -18,12 +18,18 @@ import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL, 0, 0, 0)
 if os.getppid() != int(sys.argv[1]):
     os._exit(1)
+for number in signal.pthread_sigmask(signal.SIG_BLOCK, ()) & {signal.SIGUSR1, signal.SIGUSR2}:
+    signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
 os.execv(sys.argv[2], sys.argv[2:])
 """
 
 
 def mortal(command: Sequence[str]) -> list[str]:
-    """Return the command that starts this one so; its program is given by an absolute path."""
+    """Return the command that starts this one so; its program is given by an absolute path.
+
+    If SIGUSR1 or SIGUSR2 is blocked when the command starts, the program starts with that signal ignored instead.
+    """
     return [sys.executable, "-S", "-E", "-c", _FIRST, str(os.getpid()), *command]
 
 

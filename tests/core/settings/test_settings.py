@@ -47,9 +47,9 @@ def test_precedence(
     ("variable", "text", "where", "value"),
     [
         ("PET_NNODES", "1:4", ("job", "nnodes"), NodeSpan(1, 4)),
-        ("PET_NPROC_PER_NODE", "auto", ("job", "nproc_per_node"), settings.AUTO),
-        ("PET_RDZV_ID", "abc", ("job", "job"), "abc"),
-        ("PET_RDZV_ENDPOINT", "host:4222", ("control", "nats"), "host:4222"),
+        ("PET_NPROC_PER_NODE", "auto", ("job", "nproc_per_node"), "auto"),
+        ("PET_RDZV_ID", "abc", ("torchrun", "rdzv_id"), "abc"),
+        ("PET_RDZV_ENDPOINT", "host:4222", ("torchrun", "rdzv_endpoint"), "host:4222"),
         ("PET_MAX_RESTARTS", "3", ("job", "max_restarts"), 3),
         ("PET_LOCAL_ADDR", "10.0.0.1", ("node", "host"), "10.0.0.1"),
         ("REKNIT_RESUME", "yes", ("checkpoint", "resume"), True),
@@ -129,7 +129,7 @@ def test_keys_may_be_written_with_hyphens(tmp_path: Path) -> None:
     found = resolve({}, {}, tmp_path)
     assert found.checkpoint.checkpoint_every_steps == 5
     assert found.job.nnodes == NodeSpan(3, 3)
-    assert found.job.nproc_per_node == settings.AUTO
+    assert found.job.nproc_per_node == "auto"
 
 
 def test_somebody_elses_broken_pyproject_stops_nothing(tmp_path: Path) -> None:

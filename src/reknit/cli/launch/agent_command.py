@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+import os
 from pathlib import Path
+
+import msgspec
 
 from reknit.cli import process_supervisor
 from reknit.core.events import JobSubmitted
@@ -22,7 +26,7 @@ def program(
     order: Order, spec: JobSubmitted, *, node: str, endpoint: Endpoint, host: str, folder: JobFolder
 ) -> process_supervisor.Program:
     """Return the agent's program."""
-    here = order.here
+    here, console = order.here, _console()
     told = AgentContext(
         **{
             **child_process_env.of_run(spec, here),
@@ -36,7 +40,7 @@ def program(
         },
         nproc=workers_of(spec, order.spec.nproc_per_node),
         spares=workers_of(spec, 0),
-        script=order.spec.script,
+        script=order.script,
         args=order.spec.args,
         module=order.module,
         identity=order.identity,
@@ -46,6 +50,7 @@ def program(
         memory_bytes=here.memory << 20,
         threads=here.threads,
         gossip=spec.gossip,
+        ranks=msgspec.structs.replace(order.ranks, console=console),
     )
     text = child_process_env.to_env(told)
     if len(text) > _LONGEST:
@@ -53,4 +58,9 @@ def program(
         write_private(file, text.encode())
         text = f"@{file}"
     env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(folder.traces)}
-    return process_supervisor.module(AGENT, "reknit.worker.agent", env)
+    return dataclasses.replace(process_supervisor.module(AGENT, "reknit.worker.agent", env), pass_fds=console)
+
+
+def _console() -> tuple[int, ...]:
+    """Duplicate this process's stdin, stdout and stderr, which `reknit.cli.main` guarantees to be open."""
+    return tuple(os.dup(fd) for fd in range(3))

@@ -27,7 +27,7 @@ from reknit.core.wording import counted
 from reknit.formats.find_weight_files import weight_files
 
 from .preflight import checkpoint_dir_fault
-from .run_spec import Order, check_encryptable
+from .run_spec import Order, check_torch_connections
 
 _AGAIN = 0.2
 _CERTAIN = 3.0  # seconds that launchers of an open run get to answer before it is given up
@@ -47,11 +47,12 @@ class Entry:
 async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.ExitStack, screen: Screen) -> Entry:
     """Begin or join the job; the node's name is held by `claims` from now on."""
     began, said = time.monotonic(), False
-    comer = Comer(order.spec, order.node, bool(order.here.node), order.identity)
+    comer = Comer(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
     while True:
         life = await _life_on_the_log(bus, order.job, screen)
+        attended = not life.open or life.mode == "ring" or await _is_attended(bus, order, life)
         others = await answering(bus, order.job, life.nodes) if life.open else set()
-        decision = lifecycle.come(order.job, life, comer, others | folder.claimed())
+        decision = lifecycle.come(order.job, life, comer, others | folder.claimed(), attended=attended)
         if isinstance(decision, Late):
             assert life.spec is not None
             return Entry(life.spec, order.node, decision.end)
@@ -66,7 +67,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
             continue
         if isinstance(decision, Join):
             if order.secured:
-                check_encryptable(order.here, transport=decision.spec.transport)
+                check_torch_connections(order.here, decision.spec)
             warning = await asyncio.to_thread(saving_here, decision.spec, order.job)
             told = await asyncio.to_thread(going_on, decision.spec, order.job) if decision.interrupted else ""
             told += await _workers(bus, order.job, decision.scale, life.scaled) if told else ""
@@ -74,7 +75,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
             if warning:
                 screen.note(warning, "yellow")
             return Entry(decision.spec, node)
-        if decision.gives_up and await answering(bus, order.job, life.nodes, within=_CERTAIN):
+        if decision.gives_up and attended and await answering(bus, order.job, life.nodes, within=_CERTAIN):
             claims.close()  # somebody was only slow: no run is given up while it is at work
             continue
         spec, told = beginning(decision.spec, order.job, decision.after, life.spec)
@@ -93,6 +94,21 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
         if told:
             screen.note(told, "yellow")
         return Entry(spec, node)
+
+
+async def _is_attended(bus: Bus, order: Order, life: lifecycle.RunLife) -> bool:
+    """Return True if a launcher takes part in the open run.
+
+    A launcher cannot reply just after it has submitted the run, or while it reconnects to a restarted broker. Unless
+    the event log shows that all other nodes have left, the request is therefore repeated for a few seconds.
+    """
+    others_left = bool(life.parts) and set(life.nodes) <= {order.node}
+    deadline = time.monotonic() + (0.0 if others_left else _CERTAIN)
+    while not await _lives(bus, order.job):
+        if time.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(_AGAIN)
+    return True
 
 
 async def _workers(bus: Bus, job: str, here: int, scaled: int) -> str:

@@ -2,9 +2,11 @@
 
     broker -> bus -> submitted or joined -> services -> agent -> … -> agent ended -> job over -> all ended
 
-First Ctrl-C or SIGTERM: this node leaves politely; if too few stay to go on, after a checkpoint. That ends no run: the
-same command goes on with it (`run.lifecycle`). Second one: SIGKILL to all that was started here. SIGHUP is ignored: a
-closed terminal ends no training. Whatever happens, nothing is left running: each child dies with this process by the
+The first stop signal is forwarded to the agent, and this node leaves gracefully. A later SIGINT or SIGTERM kills all
+processes that were started here. SIGUSR1 and SIGUSR2 are only forwarded, unless `--signals-to-handle` lists them.
+SIGHUP is ignored in ring mode and under nohup.
+
+Whatever happens, nothing is left running: each child dies with this process by the
 kernel's doing, orphans of children become ours and are swept.
 """
 
@@ -23,14 +25,15 @@ from reknit.cli.control_plane import Plane
 from reknit.cli.job_reader import LIVES, answering, run_service
 from reknit.cli.output import Colour, Screen
 from reknit.core.background_tasks import Tasks
-from reknit.core.bus.bus import Bus
+from reknit.core.bus.bus import Bus, Received
 from reknit.core.errors import ControlPlaneUnreachable, ReknitError, RunFailed, Unauthorized, UsageError
-from reknit.core.events import DrainAsked, JobFinished
+from reknit.core.events import DrainAsked, JobFinished, ModeSelected
+from reknit.core.run.lifecycle import first_difference
 from reknit.core.settings.home import JobFolder, Mark, NodeRun
 from reknit.core.settings.settings import usable_cores
 from reknit.core.telemetry import environment
 
-from . import agent_command
+from . import agent_command, rendezvous
 from .agent_command import AGENT
 from .enter_job import enter, workers_of
 from .host_list_reporter import HostReader
@@ -90,7 +93,12 @@ class Launch:
 
     async def run(self) -> int:
         """Run to the end; returns the exit code."""
+        handled = {*self._order.ranks.stop_signals, *process_supervisor.USER_SIGNALS, signal.SIGHUP, signal.SIGQUIT}
+        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # The launcher was started with nohup.
+            handled.remove(signal.SIGHUP)
         process_supervisor.stand_over(self._signalled)
+        for number in handled:
+            asyncio.get_running_loop().add_signal_handler(number, self._signalled, number)
         self._work = asyncio.create_task(self._whole())
         try:
             outcome = await self._work
@@ -110,14 +118,7 @@ class Launch:
         if self._hosts is not None:
             await self._hosts.check()
         await check_transport(self._order.spec.transport, self._node)
-        if self._at.endpoint is not None:
-            self._plane.use(self._at.endpoint)
-        else:
-            await self._plane.own_or_join("run", host=self._at.host, port=self._at.port)
-        if not self._plane.ours:
-            self._folder.keep_endpoint(self._plane.endpoint)
-        endpoint = self._plane.endpoint.acting_as("", self._order.job)
-        bus = self._bus = await Bus.connect(endpoint, source=f"{LAUNCHER}/{self._node}", timeout=5.0)
+        bus = self._bus = await self._connect()
         entry = await enter(bus, self._order, self._folder, self._claims, self._screen)
         self._spec, self._node = entry.spec, entry.node
         self._seen.spec, self._seen.node = entry.spec, entry.node
@@ -135,7 +136,7 @@ class Launch:
         self._note()
         await bus.serve(run_service(self._order.job), self._node, self._answer)
         await bus.serve(run_service(self._order.job), LIVES, self._answer)
-        await bus.follow(self._seen.heard, job=self._order.job)
+        await bus.follow(self._received, job=self._order.job)
         self._seen.live = True
         await self._seen.feel(bus)
         await self._plane.serve(bus)
@@ -163,6 +164,32 @@ class Launch:
         await self._close(bus, outcome, reason)
         return outcome
 
+    async def _connect(self) -> Bus:
+        """Start or find the broker, and connect to it."""
+        meeting, source = self._at.meeting, f"{LAUNCHER}/{self._node}"
+        if meeting is not None:
+            bus = await rendezvous.connect(meeting, self._plane, source)
+        else:
+            if self._at.endpoint is not None:
+                self._plane.use(self._at.endpoint)
+            else:
+                await self._plane.own_or_join("run", host=self._at.host, port=self._at.port)
+            bus = await Bus.connect(self._plane.endpoint.acting_as("", self._order.job), source=source, timeout=5.0)
+        if not self._plane.ours:
+            self._folder.keep_endpoint(self._plane.endpoint)
+        return bus
+
+    def _received(self, received: Received) -> None:
+        """Pass an event to the observer. Fail the run if it selects ring mode although this node's command differs."""
+        self._seen.heard(received)
+        event, run = received.event, self._spec.run
+        if not isinstance(event, ModeSelected) or (event.run, event.mode) != (run, "ring"):
+            return
+        if difference := first_difference(self._spec, self._order.spec):
+            assert self._bus is not None
+            reason = f"ring mode needs the same command on all nodes, but node {self._node} differs in the {difference}"
+            self._bus.post(self._order.job, JobFinished(run=run, outcome="failed", reason=reason))
+
     async def _tell_the_end(self, bus: Bus, end: JobFinished) -> None:
         """This node belongs to a run that is over: it has nothing to do, and says how that run ended."""
         for received in await bus.backlog(job=self._order.job, areas=_TELLS_THE_END):
@@ -174,11 +201,14 @@ class Launch:
             self._screen.note(text, colour)
 
     async def _answer(self, _question: bytes) -> bytes:
-        return b"" if self._seen.status.finished is not None else self._spec.run.encode()
+        abandons = bool(self._signals) and self._seen.status.mode != "ring"
+        return b"" if abandons or self._seen.status.finished is not None else self._spec.run.encode()
 
     @property
     def _address(self) -> str:
         """This node's address, as others reach it."""
+        if self._at.meeting is not None:
+            return self._at.meeting.address
         return self._order.here.host or route_to(self._plane.endpoint.url)
 
     # ------------------------------------------------------------------------------------------------------- agent
@@ -218,7 +248,7 @@ class Launch:
 
     async def _until_agent_ends(self, bus: Bus) -> None:
         end = asyncio.create_task(self._keeper.end(AGENT))
-        asked_at = 0.0
+        asked_at, connected_at = 0.0, time.monotonic()
         while not end.done():
             await asyncio.wait({end}, timeout=_LOOK - time.monotonic() % _LOOK)  # with the heartbeats
             self._seen.show()
@@ -229,6 +259,10 @@ class Launch:
             elif asked_at and time.monotonic() - asked_at > 2 * self._order.here.grace + _MARGIN:
                 self._say("the agent does not end: killing all that was started here", True)
                 self._keeper.kill()
+            if bus.connected or self._seen.status.mode == "ring":
+                connected_at = time.monotonic()
+            elif (meeting := self._at.meeting) and time.monotonic() - connected_at > meeting.rendezvous.timeout:
+                self._fatal = f"the broker at {meeting.rendezvous} was unreachable for {meeting.rendezvous.timeout:g} s"
             if self._fatal and not self._keeper.stopping():
                 self._keeper.signal(AGENT, signal.SIGTERM)
                 asked_at = asked_at or time.monotonic()
@@ -246,13 +280,20 @@ class Launch:
         return self._notice or (signal.Signals(self._signals[0]).name if self._signals else "")
 
     async def _leave(self, bus: Bus) -> None:
-        self._keeper.signal(AGENT, signal.SIGTERM)
+        # An agent that is still starting has no ranks, and ignores some of the other signals.
+        self._keeper.signal(AGENT, self._signals[0] if self._seen.has_joined else signal.SIGTERM)
         self._notice = self._notice or await self._notices.look()
         if self._notice and self._seen.has_joined:  # the others read there why it goes
             bus.post(self._order.job, DrainAsked(target=self._node, reason=self._notice))
         others = sorted(await self._others(bus))
         within = f"up to {self._order.here.grace:g} s; {'Ctrl-C' if self._foretold else 'once more'}: at once"
-        if len(others) >= self._spec.min_nodes:
+        if self._seen.status.mode != "ring":
+            rest = f"; the ranks on {', '.join(others)} restart when enough nodes are available" if others else ""
+            if others and self._plane.ours:
+                rest += " and the broker, which runs on this node, is reachable"
+            limit = f"they have {self._order.here.grace:g} s to exit; Ctrl-C kills them"
+            self._say(f"{self._asked_by}: stopping the ranks on this node ({limit}){rest}", False)
+        elif len(others) >= self._spec.min_nodes:
             self._say(f"{self._asked_by}: this node drains, {', '.join(others)} go on ({within})", False)
         else:
             rest = f"; {', '.join(others)} wait for more" if others else ""
@@ -356,6 +397,14 @@ class Launch:
     # ---------------------------------------------------------------------------------------------------- callbacks
 
     def _signalled(self, number: int) -> None:
+        if number == signal.SIGHUP and (self._seen.status.mode if self._seen.status.run else self._spec.mode) == "ring":
+            return
+        if number not in self._order.ranks.stop_signals:
+            if self._seen.has_joined:
+                self._keeper.signal(AGENT, number)
+            return
+        if self._signals and number not in (signal.SIGINT, signal.SIGTERM):
+            return  # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace period.
         if self._foretold and number == signal.SIGTERM:
             return  # what the notice said comes true: nobody is in more of a hurry
         self._signals.append(number)

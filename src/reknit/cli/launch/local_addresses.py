@@ -7,6 +7,8 @@ import re
 import socket
 import urllib.parse
 
+import psutil
+
 from reknit.core.discovery.address_family import loopback
 from reknit.core.errors import UsageError
 from reknit.core.settings.settings import MAX_NODE
@@ -39,6 +41,25 @@ def _route_to(url: str) -> str:
 def is_loopback(host: str) -> bool:
     """True if only this machine can reach the address."""
     return host in {"localhost", "::1"} or host.startswith("127.")
+
+
+def is_local(host: str) -> bool:
+    """Return True if a name or address belongs to this machine."""
+    if host == socket.gethostname():
+        return True
+    try:
+        resolved = {str(info[4][0]) for info in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)}
+    except OSError:
+        return False
+    own = {address.address for addresses in psutil.net_if_addrs().values() for address in addresses}
+    return any(is_loopback(address) or address in own for address in resolved)
+
+
+def external_address() -> str:
+    """Return this machine's address on its default route, or else its first IPv4 address that is not a loopback."""
+    default_route = route_to("nats://192.0.2.1,nats://[2001:db8::1]")  # Documentation addresses; nothing is sent.
+    interfaces = [a.address for found in psutil.net_if_addrs().values() for a in found if a.family == socket.AF_INET]
+    return next((address for address in (default_route, *interfaces) if not is_loopback(address)), loopback())
 
 
 def check_host(host: str) -> None:

@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 import stat
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -132,6 +133,25 @@ async def check_transport(name: str, node: str) -> None:
         with contextlib.suppress(ValueError, KeyError):
             told = json.loads(said)
             raise UsageError(f"node {node} cannot take part: {told['error']}", hint=told["hint"])
+
+
+_COUNT_DEVICES = (
+    "import sys; from torch.distributed.run import determine_local_world_size as size; print(size(sys.argv[1]))"
+)
+
+
+def count_workers(nproc: int | str) -> int:
+    """Resolve ``--nproc-per-node``. torch counts devices in a subprocess, so the launcher never initializes CUDA."""
+    if isinstance(nproc, int):
+        return nproc
+    command = [sys.executable, "-P", "-c", _COUNT_DEVICES, nproc]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if result.returncode:
+        cause = result.stderr.strip().rpartition("\n")[2]
+        raise UsageError(
+            f"failed to resolve --nproc-per-node {nproc}: {cause}", hint="give a number, or auto, cpu, gpu or xpu"
+        )
+    return int(result.stdout.split()[-1])
 
 
 PER_CORE = 4  # workers a core that are still worth trying: a test on a small machine wants a few more than it has cores

@@ -10,6 +10,8 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
+
 from reknit.cli import find_or_start_broker, output
 from reknit.core.checkpoint.object_store import folder_at
 from reknit.core.checkpoint.storage_interface import is_address
@@ -17,18 +19,19 @@ from reknit.core.discovery import labels
 from reknit.core.discovery.read_hosts import Source, source_of
 from reknit.core.errors import Unauthorized, UsageError
 from reknit.core.events import JobSubmitted
-from reknit.core.events.subjects import MAX_NAME
 from reknit.core.run.platform_run_id import identity
 from reknit.core.security.key_file import Key, key_path, read_key
 from reknit.core.settings import scaling_goal
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.core.settings.child_process_env import Endpoint, RankOptions
 from reknit.core.settings.home import Home, JobFolder, read_secret, secret_check
-from reknit.core.settings.settings import AUTO, NodeSettings, Settings, usable_cores
+from reknit.core.settings.settings import NodeSettings, Settings
 from reknit.formats.find_weight_files import weight_files
 
 from .find_script import Script
 from .local_addresses import check_host, is_loopback, node_name
-from .preflight import check_checkpoint_dir, check_data_dir
+from .preflight import check_checkpoint_dir, check_data_dir, count_workers
+from .rendezvous import Meeting
+from .torchrun_flags import Interpretation, name_from
 
 _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
 
@@ -46,6 +49,9 @@ class Order:
     hosts: Source | None  # where the list of hosts that take part is read, None: nobody lists them
     secret: str
     module: bool  # True: the script is a module's name
+    script: str  # The script as the user typed it.
+    ranks: RankOptions
+    rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
     secured: bool = False
     ring: bool = False  # `--ring` was given.
 
@@ -59,18 +65,32 @@ class PlaneAt:
     host: str = ""  # address that a broker started here listens on
     port: int = 0  # port of it, 0: any
     standby: bool = False  # a second membership service is kept as well
+    meeting: Meeting | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
 
 
-def job_name(settings: Settings, script: Script) -> str:
-    """The job's name: the one given, else the script's stem and 4 random letters."""
-    if settings.job.job:
-        return settings.job.job
-    stem = "".join(c if c.isascii() and (c.isalnum() or c in "_-") else "-" for c in script.stem).strip("-_") or "job"
-    return f"{stem[: MAX_NAME - 5]}-{secrets.token_hex(2)}"
+def random_name(stem: str) -> str:
+    """Return a new job name that consists of ``stem`` and 4 random characters."""
+    return name_from(stem, suffix=secrets.token_hex(2))
 
 
-def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, key: Key | None = None) -> Order:
-    """Work out what to run; the job's folder exists."""
+def take_secret(settings: Settings) -> str:
+    """Return the secret that the user has given, if any, and remove it from the environment that children inherit."""
+    from_environment = os.environ.pop("REKNIT_SECRET", "").strip()
+    return read_secret(Path(settings.control.secret_file)) if settings.control.secret_file else from_environment
+
+
+def order_of(
+    settings: Settings,
+    flags: Interpretation,
+    script: Script,
+    folder: JobFolder,
+    *,
+    secret: str,
+    key: Key | None,
+    meeting: Meeting | None,
+) -> Order:
+    """Work out what to run. The job's directory must exist. ``secret`` is empty unless the user has given one."""
+    job = folder.name
     wanted, node, saves = settings.job, settings.node, settings.checkpoint
     if settings.node.host:
         check_host(settings.node.host)
@@ -81,7 +101,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
             )
     if saves.fresh and (saves.resume or saves.resume_run):
         raise UsageError("--fresh begins anew, --resume goes on: they do not go together", hint="leave one of them out")
-    if (saves.resume or saves.resume_run) and not wanted.job:
+    if (saves.resume or saves.resume_run) and not (flags.job or meeting):
         raise UsageError(
             "without a name each run is a job of its own, so there is nothing to resume",
             hint="name the job that has the checkpoints: --job NAME (`reknit status --all` lists those known here)",
@@ -96,8 +116,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - without `..`
     if weights and not folder.run_file.exists():  # else it may go on from a checkpoint, and the file be gone
         weight_files(weights)
-    secret = _secret(settings, folder, key)
-    nproc = usable_cores() if wanted.nproc_per_node == AUTO else wanted.nproc_per_node
+    secret = meeting.secret if meeting else secret or _default_secret(folder, key)
     where = str(folder_at(saves.checkpoint_dir or str(folder.checkpoints)))
     check_checkpoint_dir(where, job)
     if node.data_dir:
@@ -110,7 +129,7 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         seed=wanted.seed,
         min_nodes=wanted.nnodes.least,
         max_nodes=wanted.nnodes.most,
-        nproc_per_node=nproc,
+        nproc_per_node=count_workers(wanted.nproc_per_node),
         spares=wanted.spares,
         secret_check=secret_check(secret, job),
         checkpoint_dir=where,
@@ -119,10 +138,12 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         checkpoint_overhead=saves.checkpoint_overhead,
         checkpoint_keep=saves.keep,
         keep_best=saves.keep_best,
-        mode="ring",
+        mode=flags.mode,
         max_restarts=wanted.max_restarts,
+        stop_on_repeat=not settings.given("max_restarts"),
         stuck_after=wanted.stuck_after,
-        last_call=wanted.last_call,
+        hang_alert_after=wanted.hang_alert_after,
+        last_call=flags.last_call,
         fresh=saves.fresh,
         init_from=weights,
         resume=saves.resume or bool(saves.resume_run),
@@ -136,22 +157,29 @@ def order_of(settings: Settings, script: Script, job: str, folder: JobFolder, ke
         foresee=wanted.foresee,  # type: ignore[arg-type]  # the same
         gossip=wanted.gossip if wanted.nnodes.most > 1 else "off",  # type: ignore[arg-type]  # the same
     )
+    if key is not None:
+        check_torch_connections(node, spec)
+    at_terminal = sys.stdin is not None and sys.stdin.isatty()
     return Order(
         job=job,
         spec=spec,
         here=node,
-        node=node.node or node_name(),
-        identity=identity(wanted.run_id, os.environ, at_terminal=sys.stdin is not None and sys.stdin.isatty()),
+        node=node.node or (meeting.node if meeting else node_name()),
+        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one Slurm step.
+        identity=wanted.run_id if meeting else identity(wanted.run_id, os.environ, at_terminal=at_terminal),
         labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
         secured=key is not None,
         ring=wanted.ring,
         module=bool(script.module),
+        script=script.typed,
+        ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=key is None or node.trust_network),
+        rendezvous=meeting is not None,
     )
 
 
-def key_for(settings: Settings, home: Home, at: PlaneAt, job: str) -> Key | None:
+def key_for(home: Home, at: PlaneAt, job: str) -> Key | None:
     """Return the key that this run will use, if it is good for that; None where nothing is secured."""
     own = str(key_path(home.secure)) if home.secure.exists() else ""
     path = own if at.endpoint is None else at.endpoint.key
@@ -165,23 +193,26 @@ def key_for(settings: Settings, home: Home, at: PlaneAt, job: str) -> Key | None
         raise Unauthorized(f"the key {key.name!r} is a reader's: it may only look", hint=hint)
     if warning := key.check(job):
         output.warn(warning)
-    check_encryptable(settings.node, transport=settings.job.transport)
     return key
 
 
-def check_encryptable(node: NodeSettings, *, transport: str) -> None:
-    """Refuse a secured run that would leave ports open, unless that is wanted."""
-    if node.encrypt_links and transport != "tcp":
-        raise UsageError(
-            f"with --transport {transport} torch makes connections of its own, "
-            "which ask for no key and are not encrypted",
-            hint="where you trust the network and the machines' users, say so: --no-encrypt-links",
-        )
+def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
+    """Reject a run in a secured cluster that needs torch's own connections, unless the network is trusted."""
+    if node.trust_network:
+        return
+    if spec.transport != "tcp":
+        feature = f"--transport {spec.transport}"
+    elif spec.mode == "restart" and spec.max_nodes > 1:
+        feature = "restart mode on several nodes"
+    else:
+        return
+    raise UsageError(
+        f"this cluster is secured, but {feature} uses torch's own connections, which are not authenticated",
+        hint="if you trust the network and all users of these machines, add --trust-network on every node",
+    )
 
 
-def _secret(settings: Settings, folder: JobFolder, key: Key | None) -> str:
-    if settings.control.secret_file:
-        return read_secret(Path(settings.control.secret_file))
+def _default_secret(folder: JobFolder, key: Key | None) -> str:
     if key is None or (folder.path / "secret").exists():  # a job from before `secure init` keeps its own
         return folder.secret()
     return key.for_job(key.secret, folder.name)
@@ -193,8 +224,11 @@ def _autoscale(text: str) -> str:
     return scaling_goal.text_of(goal.by(time.time()) if goal else None)
 
 
-def plane_of(settings: Settings, home: Home, folder: JobFolder, *, standalone: bool) -> PlaneAt:
+def plane_of(settings: Settings, home: Home, folder: JobFolder, meeting: Meeting | None) -> PlaneAt:
     """Find where the job's control plane is: given, where the job's log lies already, `reknit up`, or its own."""
+    standalone = settings.torchrun.standalone
+    if meeting is not None:
+        return PlaneAt(folder=folder if meeting.may_host else None, standby=settings.control.standby, meeting=meeting)
     if settings.control.nats:
         if standalone:
             raise UsageError("--standalone and --nats do not go together", hint="leave one of them out")

@@ -69,8 +69,12 @@ class BrokerStore:
             system_user="system",
             system_password=secrets.token_hex(24),
         )
-        write_private(path, msgspec.json.encode(made))
+        self.keep_credentials(made)
         return made
+
+    def keep_credentials(self, credentials: Credentials) -> None:
+        """Replace the stored credentials."""
+        write_private(self.path / "credentials.json", msgspec.json.encode(credentials))
 
     def kept_port(self) -> int:
         """Return the port used before over this store, 0 if none."""

@@ -79,11 +79,16 @@ def write_error(line: str) -> str:
     return ""
 
 
+class PortInUseError(UsageError):
+    """Another process listens on the broker's port."""
+
+
 class Broker:
     """One nats-server over one store; nothing is started or written before `start`.
 
     With port 0 it takes the one used before over this store, or a free one. With `die_with_parent` it is killed when
     the *thread* that called `start` ends, also by SIGKILL. With `secure`, an authority's folder, it wants keys.
+    ``credentials`` replace the credentials in the store.
     """
 
     def __init__(
@@ -94,7 +99,9 @@ class Broker:
         host: str = "127.0.0.1",
         die_with_parent: bool = False,
         secure: Path | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
+        self._given_credentials = credentials
         self._secure = secure
         self._key = str(key_path(secure)) if secure else ""
         self._files = BrokerStore(store)
@@ -141,6 +148,8 @@ class Broker:
         program = binary()
         lock = self._files.lock()
         try:
+            if self._given_credentials is not None:
+                self._files.keep_credentials(self._given_credentials)
             credentials = self._files.credentials(self._credentials)
             self._credentials = credentials
             if self._secure:
@@ -315,13 +324,13 @@ class Broker:
         text = json.dumps(config, indent=1, ensure_ascii=False)  # that language knows no \u
         return f"{text[1:-1]}include {broker_security.CONFIG}\n" if self._secure else text
 
-    def _port_error(self, port: int) -> UsageError:
+    def _port_error(self, port: int) -> PortInUseError:
         if self._asked_port:
             hint = "give another port with --port, or 0 for a free one"
         else:
             kept = self._files.port_file
             hint = f"stop that process, give a port with --port, or remove {kept} for a new one"
-        return UsageError(f"port {port} is taken by {_holder(port)}", hint=hint)
+        return PortInUseError(f"port {port} is taken by {_holder(port)}", hint=hint)
 
 
 class _PortTaken(Exception):

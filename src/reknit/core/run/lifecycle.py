@@ -4,6 +4,8 @@ Signals and deaths take nodes away, never the run: it is over when its last step
 somebody gives it up. Until then the same command goes on with it, from its newest checkpoint. So whoever comes needs
 the log alone to know what to do: begin a run, take part in one, or hear that it came too late. The whole table is in
 docs/architecture.md.
+
+Only ring mode has state to resume. In the other modes, a new run replaces a run that all launchers have left.
 """
 
 from __future__ import annotations
@@ -14,7 +16,17 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
 from reknit.core.errors import Unauthorized, UsageError
-from reknit.core.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted, Logged
+from reknit.core.events import (
+    AgentJoined,
+    AgentLeft,
+    Event,
+    JobFinished,
+    JobScaled,
+    JobSubmitted,
+    Logged,
+    Mode,
+    ModeSelected,
+)
 
 Phase = Literal["new", "begun", "interrupted", "going on", "completed", "failed", "given up"]
 _ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "stopped": "given up"}
@@ -73,6 +85,7 @@ class RunLife:
     identities: frozenset[str] = frozenset()  # what platforms called it, on the nodes that took part
     pauses: int = 0  # how often all nodes had left or were lost, and one came again
     scaled: int = 0  # workers that `reknit scale` has asked for last, 0: nobody has
+    mode: Mode = "ring"
 
     @property
     def run(self) -> str:
@@ -101,13 +114,15 @@ class RunLife:
         return "going on" if self.pauses else "begun"
 
 
-def read(life: RunLife, event: Event, seq: int) -> RunLife:
+def read(life: RunLife, event: Event, seq: int) -> RunLife:  # noqa: PLR0911
     """Take in one event of the job's log, in the log's order; events of other runs change nothing."""
     match event:
         case JobSubmitted():
             # one that begins nothing is still the last on the log, which the next one must name
             new = begins(event, life.run, over=life.end is not None)
-            return RunLife(event, seq) if new else dataclasses.replace(life, seq=seq)
+            return RunLife(event, seq, mode=event.mode) if new else dataclasses.replace(life, seq=seq)
+        case ModeSelected() if event.run == life.run and life.mode == "undecided":
+            return dataclasses.replace(life, mode=event.mode)
         case JobFinished() if ends(event, life.run, over=life.end is not None):
             return dataclasses.replace(life, end=event)
         case AgentJoined() if life.spec is not None and event.run == life.spec.run:
@@ -143,6 +158,7 @@ class Comer:
     node_asked: bool = False  # a person gave that name; else another may be chosen
     # what the platform calls the run that it is started for, "" if it does not say; the run's own id: for no other one.
     identity: str = ""
+    rendezvous: bool = False  # The node found the broker through torchrun's rendezvous flags.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -175,8 +191,12 @@ class Late:
     end: JobFinished
 
 
-def come(job: str, life: RunLife, comer: Comer, alive: Collection[str]) -> Begin | Join | Late:
+def come(
+    job: str, life: RunLife, comer: Comer, alive: Collection[str], *, attended: bool = True
+) -> Begin | Join | Late:
     """Decide what a node does that was told to run a job.
+
+    ``alive`` holds the node names that are in use. ``attended`` is False if no launcher takes part in the open run.
 
     Raises:
         Unauthorized: the job's secret is another one.
@@ -190,28 +210,34 @@ def come(job: str, life: RunLife, comer: Comer, alive: Collection[str]) -> Begin
     # the platform repeats the command that began the run: what it wishes was obeyed then
     repeated = same and comer.identity in life.identities and mine.fresh == spec.fresh
     wishes = not repeated and (mine.fresh or mine.resume)
+    after = tuple(filter(None, (spec.run, spec.resume_run))) if same and not wishes else ()
+    ring = life.mode == "ring"
     if life.end is not None:
-        if comer.identity == spec.run:
-            return Late(life.end)
-        if life.end.outcome == "completed":
-            late = repeated or (same and not wishes and _was_cut_off(life, comer.node))
-            return Late(life.end) if late else Begin(mine, life.seq)
-        goes_on = same and not wishes
-        return Begin(mine, life.seq, after=tuple(filter(None, (spec.run, spec.resume_run))) if goes_on else ())
+        completed = life.end.outcome == "completed"
+        cut_off = ring and same and not wishes and _was_cut_off(life, comer.node)
+        late = comer.identity == spec.run or (completed and (repeated or cut_off))
+        return Late(life.end) if late else Begin(mine, life.seq, after=() if completed else after)
+    if not ring and not attended:
+        # An undecided run may have been about to resume from a checkpoint, so the new run inherits its lineage.
+        return Begin(mine, life.seq, after=after, gives_up=spec.run)
     if spec.secret_check and spec.secret_check != mine.secret_check:
         raise Unauthorized(
             f"this node's secret is not the one of job {job!r}",
             hint="give all nodes the same --secret-file (the first node's is the file `secret` in the job's folder)",
         )
-    if wishes and life.parts and not alive:
+    if ring and wishes and life.parts and not alive:
         return Begin(mine, life.seq, gives_up=spec.run)
-    if not same:
+    like_torchrun = comer.rendezvous and not ring
+    if not same and not like_torchrun:
         raise _another(job, life, mine, alive)
-    interrupted = life.phase == "interrupted" or (not alive and bool(life.parts))
+    interrupted = ring and (life.phase == "interrupted" or (not alive and bool(life.parts)))
     # (of several nodes each says its own number only)
     newer = interrupted and not repeated and spec.max_nodes == 1
     wanted = mine.nproc_per_node if mine.nproc_per_node != (life.scaled or spec.nproc_per_node) else 0
-    return Join(spec, _name(job, spec, comer, alive), interrupted, wanted if newer else 0)
+    node = _name(job, comer, alive)
+    if not like_torchrun and not (life.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
+        _check_capacity(job, spec, alive)
+    return Join(spec, node, interrupted, wanted if newer else 0)
 
 
 def _was_cut_off(life: RunLife, node: str) -> bool:
@@ -235,7 +261,7 @@ def _another(job: str, life: RunLife, mine: JobSubmitted, alive: Collection[str]
     )
 
 
-def _name(job: str, spec: JobSubmitted, comer: Comer, alive: Collection[str]) -> str:
+def _name(job: str, comer: Comer, alive: Collection[str]) -> str:
     """The name under which the node takes part."""
     node = comer.node
     if node in alive:
@@ -247,6 +273,10 @@ def _name(job: str, spec: JobSubmitted, comer: Comer, alive: Collection[str]) ->
         while f"{node}-{number}" in alive:
             number += 1
         node = f"{node}-{number}"
+    return node
+
+
+def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> None:
     # the only node of a job has its spares itself
     more = -(-spec.spares // max(1, spec.nproc_per_node)) if spec.max_nodes > 1 else 0
     most = spec.max_nodes + more
@@ -255,7 +285,6 @@ def _name(job: str, spec: JobSubmitted, comer: Comer, alive: Collection[str]) ->
             f"job {job!r} takes no more nodes: {len(alive)} of {most} take part ({', '.join(sorted(alive))})",
             hint="submit it with a higher maximum: --nnodes MIN:MAX",
         )
-    return node
 
 
 def first_difference(theirs: JobSubmitted, mine: JobSubmitted) -> str:

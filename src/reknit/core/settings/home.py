@@ -192,18 +192,13 @@ class JobFolder(ControlFolder):
 
     def secret(self) -> str:
         """The job's secret, made at first use."""
-        file = self.path / "secret"
-        if not file.exists():
-            new = file.with_name(f".secret.{os.getpid()}-{secrets.token_hex(4)}")
-            write_private(new, secrets.token_hex(SECRET_BYTES).encode())
-            try:
-                os.link(new, file)
-            except FileExistsError:
-                pass  # two nodes of this machine at once: the first one's holds
-            except OSError:
-                new.replace(file)  # a file system without links
-            new.unlink(missing_ok=True)
-        return read_secret(file)
+        return stored_secret(self.path / "secret")
+
+    @contextlib.contextmanager
+    def reserve(self) -> Iterator[bool]:
+        """Reserve the job's name for one single-node launcher. Yields False if another launcher has reserved it."""
+        with _lock_file(self.path / "name.lock") as fd:
+            yield lock(fd)
 
     @contextlib.contextmanager
     def claim(self, node: str) -> Iterator[bool]:
@@ -326,6 +321,21 @@ def read_endpoint(file: Path) -> Endpoint | None:
         return from_json(file.read_bytes(), Endpoint)
     except (OSError, ValueError):
         return None
+
+
+def stored_secret(file: Path) -> str:
+    """Return the secret in a file, and generate the file if it does not exist."""
+    if not file.exists():
+        new = file.with_name(f".secret.{os.getpid()}-{secrets.token_hex(4)}")
+        write_private(new, secrets.token_hex(SECRET_BYTES).encode())
+        try:
+            os.link(new, file)
+        except FileExistsError:
+            pass  # Another process created the file first.
+        except OSError:
+            new.replace(file)  # The file system does not support hard links.
+        new.unlink(missing_ok=True)
+    return read_secret(file)
 
 
 def read_secret(file: Path) -> str:

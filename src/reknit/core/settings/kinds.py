@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -13,8 +14,6 @@ from reknit.core.errors import UsageError
 from reknit.core.events.subjects import valid_name
 
 from . import scaling_goal
-
-AUTO = 0  # `nproc_per_node` of this value: as many workers as this process may use cores
 
 Parse = Callable[
     [Any], Any
@@ -173,14 +172,36 @@ def span(value: Any) -> NodeSpan:
     return NodeSpan(least, most)
 
 
-def workers(value: Any) -> int:
-    """A number of workers, or `AUTO`."""
-    if isinstance(value, str) and value.strip().lower() in {"auto", "cpu"}:
-        return AUTO
+def workers(value: Any) -> int | str:
+    """A number of workers, or a word that torch converts into one: auto, cpu or a device type."""
+    if isinstance(value, str) and value.strip().isalpha():
+        return value.strip().lower()
     try:
         return int(whole(1)(value))
     except Unfit:
-        raise Unfit("must be a whole number of at least 1, or auto") from None
+        raise Unfit("must be a whole number of at least 1, or auto, cpu, gpu or xpu") from None
+
+
+def matching(pattern: str, expected: str) -> Parse:
+    """Text that matches a regular expression. ``expected`` describes the format in the error message."""
+
+    def parse(value: Any) -> str:
+        if not re.fullmatch(pattern, str(value).strip()):
+            raise Unfit(f"must be {expected}")
+        return str(value).strip()
+
+    return parse
+
+
+streams = matching(r"[0-3]?|\d+:[0-3](,\d+:[0-3])*", "0, 1, 2 or 3, or a list of LOCAL_RANK:VALUE such as 0:1,1:3")
+
+
+def signal_names(value: Any) -> str:
+    """A comma-separated list of signals that a process can handle."""
+    names = several(value)
+    if not set(names) <= signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP"}:
+        raise Unfit("must list signals that a process can handle, such as SIGTERM,SIGUSR1")
+    return ",".join(names)
 
 
 def port(value: Any) -> int:

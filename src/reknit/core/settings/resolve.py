@@ -23,6 +23,7 @@ from .settings import (
     JobSettings,
     NodeSettings,
     Settings,
+    TorchrunSettings,
     about,
     doc_of,
     env_names,
@@ -34,6 +35,7 @@ INTERNAL_ENV = (
     "REKNIT_ENDPOINT",
     "REKNIT_AGENT",
     "REKNIT_WORKER",
+    "REKNIT_SECRET",
     "REKNIT_TRACE_DIR",
     "REKNIT_TRACE_JOB",
     "REKNIT_LOG_FORMAT",
@@ -79,6 +81,7 @@ def resolve(flags: Mapping[str, Any], env: Mapping[str, str], folder: Path) -> S
         node=NodeSettings(**of(NodeSettings)),
         checkpoint=CheckpointSettings(**of(CheckpointSettings)),
         control=ControlSettings(**of(ControlSettings)),
+        torchrun=TorchrunSettings(**of(TorchrunSettings)),
         sources=sources,
     )
 

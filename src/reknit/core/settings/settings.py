@@ -14,7 +14,6 @@ from typing import Any
 from . import kinds
 from .kinds import NodeSpan
 
-AUTO = kinds.AUTO
 MAX_NODE = 56  # longest node name: a worker is called `<node>-<number>`, and that must be a valid name too
 
 
@@ -46,9 +45,8 @@ class JobSettings:
     job: str = _setting(
         "",
         kinds.name("the job's name"),
-        "Name of the job; by default the script's name and 4 random letters.",
-        also=("PET_RDZV_ID",),
-        flags="--job --rdzv-id -j",
+        "Name of the job. Default: the value of --rdzv-id, or the script's name and 4 random characters.",
+        flags="--job -j",
         metavar="NAME",
     )
     run_id: str = _setting(
@@ -65,37 +63,53 @@ class JobSettings:
         also=("PET_NNODES",),
         metavar="MIN:MAX",
     )
-    nproc_per_node: int = _setting(
+    nproc_per_node: int | str = _setting(
         1,
         kinds.workers,
-        "Workers on this node; auto: one for each core.",
+        "Workers on this node. gpu, xpu and cpu start one per device or CPU; auto prefers accelerators to CPUs.",
         also=("PET_NPROC_PER_NODE",),
-        flags="--nproc-per-node --nproc",
-        metavar="N|auto",
+        metavar="N|auto|gpu|cpu",
     )
     slots: int = _setting(
         0, kinds.whole(0), "Slots of a step (global batch = slots x micro-batch); 0: the number in the script holds."
     )
     seed: int = _setting(
-        -1, kinds.whole(-1), "Seed of what a script draws without a seed of its own; -1: another one for each run."
+        -1,
+        kinds.whole(-1),
+        "Seed Python, NumPy and torch identically in every process before the script starts. With -1, nothing is "
+        "seeded, except under --ring, which selects a seed for each run.",
     )
     spares: int = _setting(
         0,
         kinds.whole(0),
-        "Hot spares: workers above the maximum that stand ready without slots; more nodes bring them, or the only one.",
+        "Ring mode only: extra workers that hold the current state and replace failed workers. In restart mode, nodes "
+        "beyond the maximum of --nnodes wait as spares.",
     )
     ring: bool = _setting(
         False,
         kinds.yes_or_no,
         "Start in ring mode, and replace the Trainer classes of transformers and Lightning with the ring Trainers.",
     )
+    tf_config: bool = _setting(
+        False, kinds.yes_or_no, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy."
+    )
     max_restarts: int = _setting(
-        100, kinds.whole(0), "Restarts of failed workers that the whole job may use up.", also=("PET_MAX_RESTARTS",)
+        100,
+        kinds.whole(0),
+        "Maximum number of restarts in the whole job. If this is not set, restart mode also stops when the same "
+        "failure repeats.",
+        also=("PET_MAX_RESTARTS",),
     )
     stuck_after: float = _setting(
-        120.0,
+        0.0,
+        kinds.number(0),
+        "Treat a worker as failed when the others have waited this long for it. With 0, ring mode uses 120 seconds "
+        "and restart mode has no limit.",
+    )
+    hang_alert_after: float = _setting(
+        30.0,
         kinds.number(0, above=True),
-        "Seconds without progress, while others wait, until a worker counts as stuck.",
+        "Restart mode only: raise an alert that names a rank when the other ranks have waited this long for it.",
     )
     verify_weights: bool = _setting(
         True, kinds.yes_or_no, "Compare the weights of all workers in every step, before it is committed."
@@ -155,7 +169,10 @@ class NodeSettings:
         metavar="ADDR",
     )
     threads: int = _setting(
-        0, kinds.whole(0), "Threads a worker computes with; 0: OMP_NUM_THREADS, else 1. They change bits."
+        0,
+        kinds.whole(0),
+        "Ring mode only: intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset. Results are "
+        "bitwise reproducible only with the same thread count.",
     )
     labels: str = _setting(
         "",
@@ -197,6 +214,12 @@ class NodeSettings:
         kinds.yes_or_no,
         "In a secured cluster, encrypt what workers send each other; off only where the network is trusted.",
     )
+    trust_network: bool = _setting(
+        False,
+        kinds.yes_or_no,
+        "In a secured cluster, allow torch's own unauthenticated connections: restart mode across hosts, and "
+        "--transport nccl. reknit's connections stay authenticated and encrypted.",
+    )
     overlap: str = _setting(
         "auto",
         kinds.when,
@@ -222,7 +245,11 @@ class NodeSettings:
         metavar="MIB",
     )
     grace: float = _setting(
-        30.0, kinds.number(0), "Seconds that workers have to finish after a polite stop until they are killed."
+        30.0,
+        kinds.number(0),
+        "Seconds that workers have to exit after a stop signal before they are killed.",
+        also=("PET_SHUTDOWN_TIMEOUT", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
+        flags="--grace --shutdown-timeout",
     )
     health_port: int = _setting(
         0, kinds.port, "Port at which this node answers probes, /livez and /readyz; 0: none.", metavar="PORT"
@@ -303,8 +330,6 @@ class ControlSettings:
         kinds.text,
         "Broker to use: nats://user:password@host:port, host:port, the path of a job's endpoint.json or of a key. "
         "Several of one cluster with commas between them. By default that of `reknit up`, else one of the job's own.",
-        also=("PET_RDZV_ENDPOINT",),
-        flags="--nats --rdzv-endpoint",
         metavar="URL",
     )
     nats_replicas: int = _setting(
@@ -317,9 +342,161 @@ class ControlSettings:
     secret_file: str = _setting(
         "",
         kinds.text,
-        "File that holds the job's secret; must say the same on all nodes. By default in the job's folder.",
+        "File that holds the job's secret, which must be the same on all nodes. Default: the value of REKNIT_SECRET, "
+        "or a secret generated in the job's directory.",
         metavar="FILE",
     )
+
+
+def _unused(flag: str, *variables: str) -> Any:
+    """A torchrun flag that is accepted for compatibility."""
+    return _setting("", kinds.text, f"Has no effect. torchrun's {flag} is accepted.", also=variables, hidden=True)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TorchrunSettings:
+    """The flags of torchrun that have no counterpart in the other groups. See docs/torchrun-flags.md."""
+
+    module: bool = _setting(
+        False, kinds.yes_or_no, "Run SCRIPT as a module, like python -m.", also=("PET_MODULE",), flags="--module -m"
+    )
+    no_python: bool = _setting(
+        False,
+        kinds.yes_or_no,
+        "Execute SCRIPT directly, without the Python interpreter.",
+        also=("PET_NO_PYTHON",),
+        flags="--no-python",
+    )
+    run_path: bool = _setting(
+        False,
+        kinds.yes_or_no,
+        "Run SCRIPT as a Python file, even with --no-python or --module.",
+        also=("PET_RUN_PATH",),
+        flags="--run-path",
+        hidden=True,
+    )
+    standalone: bool = _setting(
+        False,
+        kinds.yes_or_no,
+        "Start a broker for this job, even if `reknit up` is running. Overrides --rdzv-backend, --rdzv-endpoint and "
+        "--rdzv-id.",
+        also=("PET_STANDALONE",),
+        flags="--standalone",
+    )
+    rdzv_endpoint: str = _setting(
+        "",
+        kinds.text,
+        "Address at which the nodes meet. The node at HOST starts the broker on PORT (default 29400). Set the same "
+        "REKNIT_SECRET on all nodes.",
+        also=("PET_RDZV_ENDPOINT",),
+        metavar="HOST:PORT",
+    )
+    rdzv_id: str = _setting(
+        "",
+        kinds.text,
+        "ID of the job, the same on all nodes. Ranks receive it as TORCHELASTIC_RUN_ID.",
+        also=("PET_RDZV_ID",),
+        metavar="ID",
+    )
+    rdzv_backend: str = _setting(
+        "static",
+        kinds.text,
+        "With static, --node-rank orders the nodes. With any other value, reknit orders them.",
+        also=("PET_RDZV_BACKEND",),
+        hidden=True,
+    )
+    rdzv_conf: str = _setting(
+        "",
+        kinds.matching(r"(\s*[^=,\s][^=,]*=\s*[^,\s][^,]*(,|$))*", "a list of KEY=VALUE, separated by commas"),
+        "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host.",
+        also=("PET_RDZV_CONF",),
+        hidden=True,
+    )
+    node_rank: int = _setting(
+        -1,
+        kinds.whole(-1),
+        "Static rendezvous: the rank of this node. Node 0 starts the broker. -1 lets reknit order the nodes.",
+        also=("PET_NODE_RANK",),
+    )
+    master_addr: str = _setting(
+        "127.0.0.1", kinds.text, "Static rendezvous: the address of node 0.", also=("PET_MASTER_ADDR",), metavar="HOST"
+    )
+    master_port: int = _setting(
+        29500,
+        kinds.port,
+        "Static rendezvous: the port of the broker on node 0. In a single-node job, the MASTER_PORT of the ranks, "
+        "which is a free port unless this is set.",
+        also=("PET_MASTER_PORT",),
+        metavar="PORT",
+    )
+    role: str = _setting(
+        "default", kinds.text, "The value of ROLE_NAME, and the prefix of --tee.", also=("PET_ROLE",), hidden=True
+    )
+    log_dir: str = _setting(
+        "",
+        kinds.text,
+        "Base directory for the files of --redirects and --tee, and for error files.",
+        also=("PET_LOG_DIR",),
+        metavar="DIR",
+    )
+    redirects: str = _setting(
+        "",
+        kinds.streams,
+        "Write output to log files instead of the console: 1 is stdout, 2 is stderr, 3 is both. 0:1,1:3 selects "
+        "streams by local rank.",
+        also=("PET_REDIRECTS",),
+        flags="--redirects -r",
+        metavar="STREAMS",
+    )
+    tee: str = _setting(
+        "",
+        kinds.streams,
+        "Write output to log files and, with a prefix, to the console. Takes the same values as --redirects.",
+        also=("PET_TEE",),
+        flags="--tee -t",
+        metavar="STREAMS",
+    )
+    local_ranks_filter: str = _setting(
+        "",
+        kinds.matching(r"(\d+(\s*,\s*\d+)*)?", "a list of local ranks such as 0,1"),
+        "Show only the output of these local ranks on the console.",
+        also=("PET_LOCAL_RANKS_FILTER",),
+        metavar="RANKS",
+    )
+    duplicate_stdout_filters: str = _setting(
+        "",
+        kinds.text,
+        "Copy the stdout lines of --tee that contain one of these comma-separated strings to a separate file.",
+        also=("PET_DUPLICATE_STDOUT_FILTERS",),
+        hidden=True,
+    )
+    duplicate_stderr_filters: str = _setting(
+        "",
+        kinds.text,
+        "Copy the stderr lines of --tee that contain one of these comma-separated strings to a separate file.",
+        also=("PET_DUPLICATE_STDERR_FILTERS",),
+        hidden=True,
+    )
+    signals_to_handle: str = _setting(
+        "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+        kinds.signal_names,
+        "Signals that are forwarded to the ranks and then stop this node. SIGTERM and SIGINT always do.",
+        also=("PET_SIGNALS_TO_HANDLE",),
+        metavar="SIGNALS",
+    )
+    virtual_local_rank: bool = _setting(
+        False,
+        kinds.yes_or_no,
+        "Set LOCAL_RANK to 0 in every rank, and select the rank's GPU with CUDA_VISIBLE_DEVICES.",
+        also=("PET_VIRTUAL_LOCAL_RANK",),
+        flags="--virtual-local-rank",
+        hidden=True,
+    )
+    monitor_interval: str = _unused("--monitor-interval", "PET_MONITOR_INTERVAL")
+    start_method: str = _unused("--start-method", "PET_START_METHOD")
+    event_log_handler: str = _unused("--event-log-handler", "PET_EVENT_LOG_HANDLER")
+    logs_specs: str = _unused("--logs-specs")
+    numa_binding: str = _unused("--numa-binding")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -330,18 +507,23 @@ class Settings:
     node: NodeSettings
     checkpoint: CheckpointSettings
     control: ControlSettings
+    torchrun: TorchrunSettings
     # setting name -> where it came from: `flag --slots`, `environment REKNIT_SLOTS`, `file …`, `default`.
     sources: Mapping[str, str]
 
+    def given(self, name: str) -> bool:
+        """Return True if a flag, the environment or a file sets this setting."""
+        return self.sources[name] != "default"
+
     def items(self) -> Iterator[tuple[str, Any, str, str]]:
         """Yield (name, value, source, what it means) of every setting, by concern."""
-        for concern in (self.job, self.node, self.checkpoint, self.control):
+        for concern in (self.job, self.node, self.checkpoint, self.control, self.torchrun):
             for field in dataclasses.fields(concern):
                 value = getattr(concern, field.name)
                 yield field.name, value, self.sources[field.name], field.metadata["doc"]
 
 
-_CONCERNS = (JobSettings, NodeSettings, CheckpointSettings, ControlSettings)
+_CONCERNS = (JobSettings, NodeSettings, CheckpointSettings, ControlSettings, TorchrunSettings)
 _FIELDS: dict[str, dataclasses.Field[Any]] = {f.name: f for concern in _CONCERNS for f in dataclasses.fields(concern)}
 NAMES = tuple(_FIELDS)
 

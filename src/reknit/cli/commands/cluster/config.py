@@ -38,13 +38,11 @@ def show(*, as_json: options.JsonFlag = False) -> None:
         return
     output.table(
         ("setting", "value", "from", "meaning"),
-        [(r["name"], _shown(r["name"], r["value"]), r["source"], r["meaning"]) for r in rows],
+        [(r["name"], _shown(r["value"]), r["source"], r["meaning"]) for r in rows],
     )
 
 
-def _shown(name: str, value: Any) -> str:
-    if name == "nproc_per_node" and value == 0:
-        return "auto"
+def _shown(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float):

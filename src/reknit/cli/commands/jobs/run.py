@@ -2,41 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+import uuid
 from typing import Annotated
 
 import typer
 
 from reknit.cli import options, output
 from reknit.cli.app import app, verb
+from reknit.cli.launch import torchrun_flags
 from reknit.cli.launch.find_script import find
 from reknit.core.bus import timer_coalescing
-from reknit.core.errors import UsageError
 from reknit.core.settings import socket_folder
 from reknit.core.settings.home import Home
 from reknit.core.settings.settings import Settings
 
 
-def _meaningless(spelled: str, because: str) -> typer.models.OptionInfo:
-    """A flag of torchrun that means nothing here: refused with the reason, rather than ignored."""
-
-    def refuse(value: str | None) -> None:
-        if value is not None:
-            # said here, since a callback runs before the verb and so outside of its error handling
-            output.fail(UsageError(f"{spelled} of torchrun has no meaning here", hint=because))
-            raise typer.Exit(UsageError.exit_code)
-
-    return typer.Option(spelled, callback=refuse, hidden=True)  # type: ignore[no-any-return]
-
-
-_NO_RENDEZVOUS = "the job's name is all that nodes need to find each other at a broker: --job NAME --nats URL"
-
-
 @app.command(
-    context_settings={"allow_interspersed_args": False},
+    context_settings={"allow_interspersed_args": False, "token_normalize_func": torchrun_flags.full_name},
     options_metavar="[OPTIONS]",
-    epilog="Every setting is read from REKNIT_<NAME>, torchrun's PET_<NAME> and reknit.toml too: `reknit config show`.",
+    epilog="All flags and PET_* variables of torchrun are accepted, including those not listed here. Every setting is "
+    "also read from REKNIT_<NAME> and reknit.toml: see `reknit config show`.",
 )
 @verb
 @options.with_settings
@@ -50,46 +38,47 @@ def run(
         list[str] | None,
         typer.Argument(metavar="ARGS", help="All that follows goes to the script untouched.", show_default=False),
     ] = None,
-    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as in python -m.")] = False,
-    standalone: Annotated[
-        bool, typer.Option("--standalone", help="A broker and services of the job's own, even if `reknit up` runs.")
-    ] = False,
-    _rdzv_backend: Annotated[str | None, _meaningless("--rdzv-backend", _NO_RENDEZVOUS)] = None,
-    _rdzv_conf: Annotated[
-        str | None, _meaningless("--rdzv-conf", "--last-call and --stuck-after are the times that count here")
-    ] = None,
-    _node_rank: Annotated[str | None, _meaningless("--node-rank", "nodes have names: --node NAME")] = None,
-    _master_addr: Annotated[str | None, _meaningless("--master-addr", _NO_RENDEZVOUS)] = None,
-    _master_port: Annotated[str | None, _meaningless("--master-port", _NO_RENDEZVOUS)] = None,
 ) -> int:
     """Train SCRIPT on this node: begin a job, or join the one of that name as another node.
 
     Starts what is missing: a broker and four services for the job, unless `reknit up` or --nats has them. Ctrl-C stops
     the job politely, or drains this node if others take part; once more kills all that was started.
     """
+    from reknit.cli.launch import rendezvous
     from reknit.cli.launch.launcher import Launch
-    from reknit.cli.launch.run_spec import job_name, key_for, order_of, plane_of
+    from reknit.cli.launch.run_spec import key_for, order_of, plane_of, random_name, take_secret
 
-    found = find(script, tuple(args or ()), module=module)
+    flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
+    for note in flags.notes:
+        output.note(note)
+    found = find(script, tuple(args or ()), module=flags.module, no_python=flags.ranks.no_python)
     socket_folder.check()
     home = Home.at(settings.control.home)
-    folder = home.job(job_name(settings, found))
-    at = plane_of(settings, home, folder, standalone=standalone)
-    key = key_for(settings, home, at, folder.name)
-    if key is not None:
-        os.umask(0o077)  # checkpoints, cached data, logs: of this process and all that it starts
+    secret = take_secret(settings)
+    meeting = None
+    if flags.rendezvous is not None:
+        meeting = rendezvous.locate(flags.rendezvous, job=flags.job, secret=secret, home=home, host=settings.node.host)
+    folder = home.job(meeting.job if meeting else flags.job or random_name(found.stem))
     unknown = not folder.path.exists()
-    folder.make()
-    screen = output.Screen()
-    begun = False
-    try:
-        launch = Launch(order_of(settings, found, folder.name, folder, key), folder, at, screen)
+    launch = None
+    with contextlib.ExitStack() as stack:
+        if flags.job and not settings.job.job and settings.job.nnodes.most == 1:
+            # As with torchrun, single-node commands that share an --rdzv-id are independent of each other.
+            folder.make()
+            if not stack.enter_context(folder.reserve()):
+                folder, unknown = home.job(random_name(flags.job)), True
+        at = plane_of(settings, home, folder, meeting)
+        key = key_for(home, at, folder.name)
+        if key is not None:
+            os.umask(0o077)  # checkpoints, cached data, logs: of this process and all that it starts
+        folder.make()
+        screen = output.Screen()
         try:
+            order = order_of(settings, flags, found, folder, secret=secret, key=key, meeting=meeting)
+            launch = Launch(order, folder, at, screen)
             return timer_coalescing.run(launch.run())
         finally:
-            begun = launch.taking_part
-    finally:
-        screen.close()
-        if unknown and not begun:
-            # nothing began: no job is left behind to be found by `status`
-            shutil.rmtree(folder.path, ignore_errors=True)
+            screen.close()
+            # If no run started, `reknit status` must not find a job. Another node may share the directory, though.
+            if unknown and not (launch and launch.taking_part) and not folder.controlled:
+                shutil.rmtree(folder.path, ignore_errors=True)
