@@ -25,13 +25,15 @@ from .checkpoint import (
     CheckpointRequested,
     CheckpointRestored,
     CheckpointWritten,
+    TrainerSaveProgress,
 )
-from .evaluation import CollectivesGiven, EvaluationDiffers, EvaluationFinished, EvaluationPart
+from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
 from .heartbeats import NodePulse, Stall, WorkerPulse
 from .job import (
     ChaosAsked,
     DrainAsked,
     HostsListed,
+    ImportsRecorded,
     JobDoubted,
     JobFinished,
     JobInexact,
@@ -57,11 +59,9 @@ from .parts import (
     Event,
     Evidence,
     EvidenceSource,
-    GivenByRank,
     ListedHost,
     Member,
     Mode,
-    Numbers,
     Part,
     Pulse,
     Range,

@@ -80,6 +80,7 @@ class RankError(Part, frozen=True):
     traceback: str
     origin: str  # The exception's type and the file and line that raised it. Identifies a repeated failure.
     communication: bool = False  # Raised by torch.distributed, so probably caused by another rank's failure.
+    fatal: bool = False  # A restart cannot help, for example because the user quit the debugger.
 
 
 class Range(Part, frozen=True):
@@ -113,26 +114,6 @@ class Scores(Part, frozen=True):
     numbers: tuple[int, ...]  # numbers of the micro-batches
     sums: tuple[float, ...]  # for each number, for each name
     weights: tuple[float, ...]  # likewise; the mean is the sum of all sums over the sum of all weights
-
-
-class Numbers(Part, frozen=True):
-    """A tensor as it travels."""
-
-    dtype: str  # torch's name
-    shape: tuple[int, ...]
-    data: bytes
-
-
-class GivenByRank(Part, frozen=True):
-    """What one process brings to one collective."""
-
-    number: int  # of the collective in the call
-    rank: int
-    collective: str  # with what must be the same for all: `all_reduce(SUM)`
-    where: str = ""  # place in the script
-    tensors: tuple[Numbers, ...] = ()
-    left_out: int = 0  # bytes that are too many for the log: whoever needs them has the same, or runs that process
-    digest: int = 0  # of those
 
 
 _Final: TypeAlias = Literal["exit", "dying", "refused", "audit", "leave", "join"]
