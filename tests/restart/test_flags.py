@@ -80,8 +80,7 @@ def report(directory: Path, rank: int = 0) -> Any:
 def test_environment_and_argv_match_torchrun(runs: list[tuple[Path, Command]]) -> None:
     table = (Path(__file__).parents[2] / "docs/torchrun-flags.md").read_text()
     inherited = Place(Path()).env.keys() | WITHOUT_TORCH.keys()
-    # torchrun's agent hosts the store. Under reknit, rank 0 does.
-    differ = {"TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_USE_AGENT_STORE"}
+    differ = {"TORCHELASTIC_ERROR_FILE"}
     for rank in range(3):
         expected, actual = (report(directory, rank) for directory, _ in runs)
         assert actual["argv"] == expected["argv"]

@@ -99,7 +99,10 @@ def test_static_rendezvous_allows_different_arguments_and_sizes(place: Place, po
     assert outputs(first, second) == [["rank 0 of 3 x"], ["rank 1 of 3 y", "rank 2 of 3 y"]]
 
 
-@pytest.mark.parametrize(("homes", "number"), [(("", ""), signal.SIGTERM), (("-a", "-b"), signal.SIGKILL)])
+@pytest.mark.parametrize(
+    ("homes", "number"),
+    [(("", ""), signal.SIGTERM), pytest.param(("-a", "-b"), signal.SIGKILL, marks=pytest.mark.slow)],
+)
 def test_command_starts_new_run_after_interruption_and_completion(
     place: Place, port: int, homes: tuple[str, str], number: int
 ) -> None:
@@ -147,6 +150,7 @@ def test_node_gives_up_when_broker_is_absent_for_join_timeout(place: Place, port
     assert "timed out after 0.1 s waiting for the broker" in node.shown
 
 
+@pytest.mark.slow
 def test_node_fails_when_host_does_not_return(place: Place, port: int) -> None:
     host = on_loopback(place, port, "gate")
     host.until(": 2 workers")

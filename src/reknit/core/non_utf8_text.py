@@ -45,7 +45,7 @@ def from_json(data: bytes | str, kind: type[T]) -> T:
         plain: Any = json.loads(data)
     except RecursionError:
         raise ValueError("it is nested too deep") from None
-    return msgspec.convert(plain, kind)
+    return msgspec.convert(plain, kind, str_keys=True)
 
 
 def as_they_come(*streams: TextIO | None) -> None:

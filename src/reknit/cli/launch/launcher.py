@@ -349,7 +349,8 @@ class Launch:
             await self._linger(bus, outcome)
         if outcome in {"completed", "stopped"}:
             await self._until_saved()
-        proof = await proof_of_ledger(bus, self._order.job, self._say) if outcome != "drained" else None
+        readable = outcome != "drained" and bus.connected
+        proof = await proof_of_ledger(bus, self._order.job, self._say) if readable else None
         await bus.flush(2.0)
         self._screen.status("")
         seen, seconds = self._seen, time.monotonic() - self._began

@@ -82,19 +82,20 @@ def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: s
     return Meeting(rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}")
 
 
+def derive(secret: str, job: str, purpose: str) -> str:
+    """Derive a secret for one job and one purpose. The result does not reveal the shared secret."""
+    return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
+
+
 def credentials_of(secret: str, job: str) -> Credentials:
     """Derive the broker's credentials from the shared secret."""
-
-    def password(user: str) -> str:
-        return hmac.new(os.fsencode(secret), f"broker password/{job}/{user}".encode(), hashlib.sha256).hexdigest()
-
     return Credentials(
         # The random part lets a launcher tell its own broker from one that another launcher started at the same time.
         server_name=f"rendezvous-{secrets.token_hex(6)}-{job}",
         user="reknit",
-        password=password("reknit"),
+        password=derive(secret, job, "broker"),
         system_user="system",
-        system_password=password("system"),
+        system_password=derive(secret, job, "system"),
     )
 
 

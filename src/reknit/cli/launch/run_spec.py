@@ -30,7 +30,7 @@ from reknit.formats.find_weight_files import weight_files
 from .find_script import Script
 from .local_addresses import check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
-from .rendezvous import Meeting
+from .rendezvous import Meeting, derive
 from .torchrun_flags import Interpretation, name_from
 
 _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
@@ -116,7 +116,10 @@ def order_of(
         weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - without `..`
     if weights and not folder.run_file.exists():  # else it may go on from a checkpoint, and the file be gone
         weight_files(weights)
-    secret = meeting.secret if meeting else secret or _default_secret(folder, key)
+    if meeting or (secret and not settings.control.secret_file):
+        # Workers receive the job's secret, so it must differ from the shared secret, which other jobs may use.
+        secret = derive(meeting.secret if meeting else secret, job, "job")
+    secret = secret or _default_secret(folder, key)
     where = str(folder_at(saves.checkpoint_dir or str(folder.checkpoints)))
     check_checkpoint_dir(where, job)
     if node.data_dir:

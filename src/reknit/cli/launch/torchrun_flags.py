@@ -190,7 +190,7 @@ def _parse_filters(text: str) -> tuple[str, ...]:
 
 
 def _parse_signals(text: str) -> tuple[int, ...]:
-    return tuple(sorted({int(signal.Signals[name]) for name in ("SIGTERM", "SIGINT", *kinds.several(text))}))
+    return tuple(dict.fromkeys(int(signal.Signals[name]) for name in (*kinds.several(text), "SIGTERM", "SIGINT")))
 
 
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:

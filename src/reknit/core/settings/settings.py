@@ -342,8 +342,8 @@ class ControlSettings:
     secret_file: str = _setting(
         "",
         kinds.text,
-        "File that holds the job's secret, which must be the same on all nodes. Default: the value of REKNIT_SECRET, "
-        "or a secret generated in the job's directory.",
+        "File that holds the job's secret, which must be the same on all nodes. Default: derived from REKNIT_SECRET, "
+        "or generated in the job's directory.",
         metavar="FILE",
     )
 
