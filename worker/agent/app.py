@@ -110,7 +110,7 @@ class Agent:
     async def run(self) -> int:
         """Supervise until the node's work is done; return the exit code."""
         loop = asyncio.get_running_loop()
-        for forwarded in (signal.SIGUSR1, signal.SIGUSR2):
+        for forwarded in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT):
             loop.add_signal_handler(forwarded, self._forward_signal, forwarded)
         for number in {signal.SIGTERM, signal.SIGINT, *self._context.ranks.stop_signals}:
             loop.add_signal_handler(number, self._on_signal, number)
