@@ -293,7 +293,9 @@ def _hang_or_growth(view: View, attempt: Attempt, now: float) -> Proposal | None
     assert record.spec is not None
     if record.spec.stuck_after:
         stalls = [sight.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
-        if (hang := find_hang(stalls, record.spec.stuck_after)) is not None:
+        # A node that has not preloaded the script's imports starts much later than the others. That is not a hang.
+        initializing = any(stall is not None and stall.initializing for stall in stalls)
+        if not initializing and (hang := find_hang(stalls, record.spec.stuck_after)) is not None:
             return _failure(attempt, hang.rank, hang.description, hang.stack, signature=f"hang {hang.stack}")
     nodes = {member.node for member in attempt.members}
     joining = [report.node for report in available_nodes(record, sight, now) if report.node not in nodes]

@@ -24,7 +24,8 @@ def late():
     print("thread finished")
 
 if __name__ == "__main__":
-    print(sys.argv, sys.path[0], sys.orig_argv[1:], __file__, __package__, __spec__ and __spec__.name, sorted(globals()))
+    print(sys.argv, sys.path[0], sys.orig_argv[1:], __file__, __package__, __spec__ and __spec__.name)
+    print(sorted(globals()))
     print(multiprocessing.current_process().name, multiprocessing.get_start_method(), len(threading.enumerate()))
     print([signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGCHLD)])
     print(signal.pthread_sigmask(signal.SIG_BLOCK, []), signal.set_wakeup_fd(-1), sys.stdout.write_through)

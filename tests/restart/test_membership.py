@@ -39,7 +39,7 @@ class Cluster:
     """Plays the agents of a job with two ranks per node."""
 
     def __init__(self, nodes: str, **spec: Any) -> None:
-        self.desk = Desk(decide, View("j", "membership"))
+        self.desk = Desk(decide, View("j", "membership"), now=0.0)
         self.alive: list[str] = []
         self.stalls: dict[int, Stall] = {}
         self._incarnations = itertools.count(1)

@@ -85,7 +85,7 @@ class AgentUnderTest:
             [sys.executable, "-P", "-m", "reknit.worker.agent"],
             # most scripts here do not need torch: an agent is up three times sooner without
             env=os.environ
-            | {AGENT: to_env(self.context), "REKNIT_PRELOAD": "reknit.worker.session.process_main"}
+            | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.session.process_main"}
             | (env or {}),
             stdout=self.out.open("ab") if stdout is None else stdout,
             stderr=self.err.open("ab"),

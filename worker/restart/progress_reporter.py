@@ -105,7 +105,7 @@ class ProgressReporter:
         if seconds < self._stall_after:
             return None
         if initializing:
-            return Stall(seconds=seconds, collective="init_process_group")
+            return Stall(seconds=seconds, collective="init_process_group", initializing=True)
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
             self._pending = (_compat.oldest_pending_collective() if initialized else None) or ("", "")
         return Stall(seconds=seconds, collective=self._pending[0], shapes=self._pending[1])

@@ -204,7 +204,7 @@ def test_torch_is_warm_and_nothing_runs_beside_it(make_agent: Make) -> None:
     ).submit()
     from reknit.worker.agent.process.preload import WARM
 
-    one.start({"REKNIT_PRELOAD": ",".join(WARM)})
+    one.start({"REKNIT_PRELOAD_MODULES": ",".join(WARM)})
     assert one.wait(100.0) == 0, one.told()  # torch takes its time where many tests run at once
     told = one.told()
     assert told.count("tasks 1 warm True threads 2") == 2, told

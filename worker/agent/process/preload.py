@@ -15,7 +15,7 @@ from reknit.core import process_title
 from reknit.worker.agent.cleanup.orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, stand_guard
 from reknit.worker.process import sigterm
 
-PRELOAD = "REKNIT_PRELOAD"
+PRELOAD = "REKNIT_PRELOAD_MODULES"
 """Modules to load instead of the usual ones, with commas between; a script that needs more than torch may name that."""
 TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
 """Names of the variables that the agent sets for the forkserver only. Scripts must not see them."""

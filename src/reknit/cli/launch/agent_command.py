@@ -48,6 +48,7 @@ def program(
         log_dir=str(folder.logs),
         log_bytes=here.log_size << 20,
         memory_bytes=here.memory << 20,
+        preload=here.preload,
         threads=here.threads,
         gossip=spec.gossip,
         ranks=msgspec.structs.replace(order.ranks, console=console),

@@ -27,6 +27,7 @@ class Stall(Part, frozen=True):
     seconds: float  # Time since the last collective started or completed.
     collective: str = ""  # The collective that the rank waits in, such as "all_reduce #12 in group 0"; empty if none.
     shapes: str = ""  # Input shapes of that collective.
+    initializing: bool = False  # The rank waits in `init_process_group`.
     stack: str = ""  # Python stack of the main thread.
 
 

@@ -204,6 +204,12 @@ class NodeSettings:
         metavar="MIB",
         hidden=True,
     )
+    preload: bool = _setting(
+        True,
+        kinds.yes_or_no,
+        "Restart ranks from a process that has the script's third-party imports loaded. With --no-preload, every "
+        "restart imports them again.",
+    )
     lanes: bool = _setting(
         True,
         kinds.yes_or_no,

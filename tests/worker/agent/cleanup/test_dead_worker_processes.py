@@ -135,7 +135,9 @@ for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4)):
 
 @pytest.mark.slow
 def test_loader_processes_end_with_their_worker(make_agent: Make) -> None:
-    one = make_agent(LOADER).submit().start({"REKNIT_PRELOAD": "numpy,torch,reknit.worker.session.process_main"})
+    one = (
+        make_agent(LOADER).submit().start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.session.process_main"})
+    )
     kills = 5  # each is answered with a longer pause
     shm = len(list(Path("/dev/shm").iterdir()))
     for i in range(kills):
