@@ -10,6 +10,7 @@ from typing import Any
 
 from reknit.core import log, msgpack_codec, telemetry
 from reknit.core.bus.bus import Bus
+from reknit.core.checkpoint.commit import commit
 from reknit.core.checkpoint.local_copies import note_uploaded, note_whole
 from reknit.core.checkpoint.manifest import Manifest
 from reknit.core.checkpoint.object_store import folder_at
@@ -51,7 +52,7 @@ async def _commit(bus: Bus, job: str, action: Commit) -> None:
     draft: Manifest = msgpack_codec.decode(action.draft, Manifest)
     began, reason, manifest = time.time_ns(), "", None
     try:
-        manifest = await asyncio.to_thread(disk.commit, _folder(action.directory), draft)
+        manifest = await asyncio.to_thread(commit, _folder(action.directory), draft)
     except (CheckpointError, StoreUnreachable, OSError) as error:
         reason = f"no manifest: {error}" if isinstance(error, OSError) else str(error)
     about: dict[str, telemetry.Value] = {"job": job, "checkpoint": draft.checkpoint, "step": draft.step}

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit.core.checkpoint.commit import commit
 from reknit.core.checkpoint.commit_numbers_in_store import REMEMBERED, claim
 from reknit.core.checkpoint.find_by_name import find
 from reknit.core.checkpoint.local_copies import (
@@ -26,7 +27,6 @@ from reknit.core.checkpoint.newest import newest
 from reknit.core.checkpoint.object_store import ObjectPath, folder_at
 from reknit.core.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.core.events import CheckpointFailed, CheckpointWritten
-from reknit.services.checkpoint import disk
 from reknit.worker.checkpoint.chunk_writer import Writer
 from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
 
@@ -228,12 +228,12 @@ def test_committed_once_in_one_order_and_let_go_in_the_same(server: ObjectServer
     root = folder_at(ADDRESS)
     assert disk.sweep(root, JOB, RUN, keep=2) == disk.Swept()
     drafts = [draft(step) for step in (10, 20, 30)]
-    committed = [disk.commit(root, one) for one in drafts]
+    committed = [commit(root, one) for one in drafts]
     assert [manifest.number for manifest in committed] == [1, 2, 3]
-    assert disk.commit(root, drafts[1]) == committed[1]
+    assert commit(root, drafts[1]) == committed[1]
     server.list_late()
     list_manifests(root, JOB)
-    assert disk.commit(root, draft(40)).number == 4
+    assert commit(root, draft(40)).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
     swept = disk.sweep(root, JOB, RUN, keep=2, kept=ids)
     assert [checkpoint for checkpoint, _ in swept.deleted] == ids[:2], "the newest is there, listed or not"
@@ -247,11 +247,11 @@ def test_what_another_node_put_elsewhere_is_no_checkpoint(server: ObjectServer) 
     one = draft(10)
     (ObjectPath.at(ADDRESS) / JOB / one.directory / one.chunks[1].file).unlink()
     with pytest.raises(CheckpointError, match=r"chunk-00001.*, which w0 wrote, is not in s3://my-bucket"):
-        disk.commit(folder_at(ADDRESS), one)
+        commit(folder_at(ADDRESS), one)
 
 
 def test_what_only_this_machine_has_counts_until_the_run_has_gone_on_elsewhere(server: ObjectServer) -> None:
-    first = disk.commit(folder_at(ADDRESS), draft(10))
+    first = commit(folder_at(ADDRESS), draft(10))
     for file in folder_here(ADDRESS).rglob("chunk-*"):
         file.unlink()  # other nodes had written them
     note_uploaded(ADDRESS, first)
@@ -263,9 +263,9 @@ def test_what_only_this_machine_has_counts_until_the_run_has_gone_on_elsewhere(s
     ]
     assert newest(ADDRESS, JOB, verify)[0].step == 20  # type: ignore[union-attr]
     elsewhere = msgspec.structs.replace(draft(15), generation=2)
-    disk.commit(folder_at(ADDRESS), elsewhere)
+    commit(folder_at(ADDRESS), elsewhere)
     assert newest(ADDRESS, JOB, verify)[0].step == 15  # type: ignore[union-attr]
-    note_uploaded(ADDRESS, disk.commit(folder_at(ADDRESS), only))
+    note_uploaded(ADDRESS, commit(folder_at(ADDRESS), only))
     assert where(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and here"
 
 

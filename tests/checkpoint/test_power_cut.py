@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit.core.checkpoint.commit import commit
 from reknit.core.checkpoint.manifest import assign, file_numbers
 from reknit.core.checkpoint.restore import newest_state
 from reknit.core.checkpoint.tensor_layout import chunk_count
 from reknit.core.events import CheckpointWritten
-from reknit.services.checkpoint import disk
 from reknit.worker.checkpoint import parallel_files
 from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.serialization import load
@@ -43,7 +43,7 @@ def save(root: Path, recorder: Recorder, step: int) -> None:
     draft = manifest_of(root, said)
     while True:
         with contextlib.suppress(Killed):
-            disk.commit(root, draft)
+            commit(root, draft)
             recorder.promise(step)
             disk.sweep(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
             return

@@ -139,9 +139,9 @@ async def test_a_manifest_that_was_not_announced_is_announced(endpoint: Endpoint
         written = files_of(root, 10, "r1-1")
         for w in written:
             await bus.publish(JOB, w)
-        from reknit.services.checkpoint import disk
+        from reknit.core.checkpoint.commit import commit
 
-        manifest = disk.commit(root, manifest_of(root, written, run=RUN))
+        manifest = commit(root, manifest_of(root, written, run=RUN))
         stray = root / JOB / manifest.directory / ".chunk-00001-b.safetensors.99.tmp"
         stray.write_bytes(b"half")
         with ServiceProcess("checkpoint", endpoint):

@@ -272,7 +272,7 @@ from reknit.core.checkpoint.tensor_layout import chunk_count
 from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.snapshot import Snapshotter
 from reknit.worker.state.tracked import Tracked
-from reknit.services.checkpoint import disk
+from reknit.core.checkpoint.commit import commit
 from support.checkpoints import JOB, manifest_of, newest_verified
 
 model = torch.nn.Linear(1500, 1000)  # 6 MB
@@ -330,7 +330,7 @@ with open(filler, "ab", buffering=0) as file:
     except OSError:
         pass
 try:
-    disk.commit(root, draft)
+    commit(root, draft)
 except OSError as error:
     assert "No space left" in str(error)
 else:
@@ -338,7 +338,7 @@ else:
 assert newest_verified(root, JOB)[0].step == 2
 assert not list(root.rglob("*.tmp"))
 filler.unlink()
-disk.commit(root, draft)
+commit(root, draft)
 assert newest_verified(root, JOB)[0].step == 4
 print("DONE")
 """

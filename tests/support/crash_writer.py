@@ -16,11 +16,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from reknit.core.checkpoint.commit import commit
 from reknit.core.checkpoint.manifest import MANIFEST, assign, file_numbers, is_checkpoint_file
 from reknit.core.checkpoint.restore import newest_state
 from reknit.core.checkpoint.tensor_layout import chunk_count
 from reknit.core.events import CheckpointWritten
-from reknit.services.checkpoint import disk
 from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
@@ -41,7 +41,7 @@ def write_for_ever(root: Path, step: int, pipe: int) -> None:
             writer.write(copied, checkpoint, part)
         for writer in writers:
             writer.close(60)
-        disk.commit(root, manifest_of(root, said))
+        commit(root, manifest_of(root, said))
         os.write(pipe, step.to_bytes(4, "big"))
         disk.sweep(root, JOB, RUN, keep=KEEP)
         step += 1
