@@ -234,7 +234,7 @@ def words(
     if verdict.cause == "data":
         return (
             f"the data or labels of {wrong} differ from those of {verdict.right}: {slot} holds other content there. "
-            "Other files, another order or version of them, an unseeded split (see --seed), or numbers from hash() or a set?"
+            "Check for different files or file order, an unseeded split (see --seed), and values from hash() or a set."
             + _committed(verdict, step, compared)
         )
     if verdict.cause == "machine":

@@ -84,7 +84,7 @@ def _words(right: Worker, other: Worker) -> str:
     what = _samples(differing(right.content, other.content) or ())
     return (
         f"its data or labels differ from those of {right.worker}: {what} of the dataset hold other content there. "
-        "Other files, another order or version of them, an unseeded split (see --seed), or numbers from hash() or a set?"
+        "Check for different files or file order, an unseeded split (see --seed), and values from hash() or a set."
     )
 
 
