@@ -27,6 +27,7 @@ from reknit.core.checkpoint.newest import newest
 from reknit.core.checkpoint.object_store import ObjectPath, folder_at
 from reknit.core.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.core.events import CheckpointFailed, CheckpointWritten
+from reknit.services.checkpoint import disk
 from reknit.worker.checkpoint.chunk_writer import Writer
 from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
 

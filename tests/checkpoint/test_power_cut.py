@@ -14,6 +14,7 @@ from reknit.core.checkpoint.manifest import assign, file_numbers
 from reknit.core.checkpoint.restore import newest_state
 from reknit.core.checkpoint.tensor_layout import chunk_count
 from reknit.core.events import CheckpointWritten
+from reknit.services.checkpoint import disk
 from reknit.worker.checkpoint import parallel_files
 from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.serialization import load

@@ -273,6 +273,7 @@ from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.snapshot import Snapshotter
 from reknit.worker.state.tracked import Tracked
 from reknit.core.checkpoint.commit import commit
+from reknit.services.checkpoint import disk
 from support.checkpoints import JOB, manifest_of, newest_verified
 
 model = torch.nn.Linear(1500, 1000)  # 6 MB

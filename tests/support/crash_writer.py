@@ -21,6 +21,7 @@ from reknit.core.checkpoint.manifest import MANIFEST, assign, file_numbers, is_c
 from reknit.core.checkpoint.restore import newest_state
 from reknit.core.checkpoint.tensor_layout import chunk_count
 from reknit.core.events import CheckpointWritten
+from reknit.services.checkpoint import disk
 from reknit.worker.checkpoint.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
