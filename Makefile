@@ -8,11 +8,11 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow lint format bench bench-peers coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-tensorflow lint format bench bench-peers coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(STAMP)  ## Create .venv and install reknit editable, with all that the tests need
 
@@ -60,6 +60,16 @@ test: setup  ## Run the tests, without those marked slow
 
 test-slow: setup  ## Run only the tests marked slow
 	$(BIN)/pytest -m slow
+
+# TensorFlow gets a separate environment, because it restricts the versions of packages that reknit also uses.
+TENSORFLOW := build/tensorflow
+$(TENSORFLOW)/.ready: | $(READY)
+	$(BIN)/python -m venv $(TENSORFLOW)
+	$(TENSORFLOW)/bin/python -m pip install -q tensorflow-cpu==2.22.0
+	@touch $@
+
+test-tensorflow: setup $(TENSORFLOW)/.ready  ## Install tensorflow-cpu under build/ and test --tf-config with it
+	TENSORFLOW_PYTHON="$(CURDIR)/$(TENSORFLOW)/bin/python" $(BIN)/pytest -m slow tests/restart/test_tensorflow.py
 
 lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/ruff check

@@ -14,12 +14,18 @@ from steplog import Reader, newest
 class Processes:
     """Processes of one system: which of them work, and how one of them is hit."""
 
+    imports: tuple[str, ...] = ()
+    """Modules that the script imports in addition to torch."""
+    warmup_seconds = 0.0
+    """The time for which all workers train before the first event."""
+
     def __init__(self, offspring: Offspring, folder: Path) -> None:
         self.offspring = offspring
         self.folder = folder
         self.steps = folder / "steps"
         self.steps.mkdir(parents=True)
         self.reader = Reader(self.steps)
+        self.script_args = [str(self.steps), *(f"--import={module}" for module in self.imports)]
 
     def workers(self) -> dict[str, set[int]]:
         """Living workers by name."""
@@ -31,7 +37,8 @@ class Processes:
         return set(self.offspring.alive(node)) & {d.pid for d in self.reader.look()}
 
     def settle(self) -> None:
-        """It is as it will be once all workers are at work."""
+        """Let the workers train until the system is in its steady state."""
+        time.sleep(self.warmup_seconds)
 
     def signal(self, worker: str, number: signal.Signals) -> float:
         """Send a signal to a worker's process; returns the wall time right before."""

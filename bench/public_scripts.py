@@ -1,13 +1,14 @@
-"""Training scripts that others have published, made ready to run here: from clones of their repositories.
+"""Public training scripts, copied from clones of their repositories and prepared to run on CPUs.
 
-Nothing in them is changed but where they ask for a GPU (*device lines*), and where they say how large data and model
-are and have no argument for it (`sizes`); both are named here, and torchrun gets the same file. Data that they would
-download are made up.
+Both launchers get the same copy. It differs from the original in three ways: lines that require a GPU are replaced
+(`ON_CPU`), the data and the model are smaller (`Public.replacements`), and the first line imports scripts/seeded.py.
+Data that a script would download is generated.
 """
 
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import torch
 
+LOCAL_SCRIPTS = Path(__file__).resolve().parent / "scripts"
 WORDS = "the ring goes on when a worker dies and finishes the step in flight "
 ON_CPU = (
     (r"^(\s*)torch\.(cuda\.set_device|accelerator\.set_device_index)\(.*\)$", r"\1pass"),
@@ -26,36 +28,30 @@ ON_CPU = (
     (r"print\('using CPU, this will be slow'\)", "model = torch.nn.parallel.DistributedDataParallel(model)"),
     (r"^(\s*)if not verify_min_gpu_count\(.*\):$", r"\1if False:"),
 )
-"""What stands for a GPU in them, and what stands there on processors."""
+"""Patterns of code that requires a GPU, and their replacements."""
 
 
 @dataclass(frozen=True)
 class Public:
-    """One script.
+    """A public script.
 
     Attributes:
-        repository, folder, script: where it lies on GitHub; no repository: in bench/scripts.
-        args: for the script; `{epochs}` is put in.
-        epochs: of each run; enough for ten kills.
-        result: the file with the weights, as the script itself saves them; empty: all its processes write one file at
-            the same time, so that what reknit says of the state is compared.
-        data: makes what it reads, in its folder.
-        sizes: (pattern, replacement) for less data and a smaller model; `{epochs}` is put in.
-        lines: changed for reknit's sake, likewise; each of them counts.
-        for_torchrun: further arguments that make it a training of several processes there.
-        needs: packages that it imports beside torch.
+        repository, folder, script: Its location on GitHub. Without a repository, the script is in bench/scripts.
+        args: Its arguments.
+        results: A pattern that matches the losses and metrics that it prints, without timings.
+        data: Generates its input files in a directory.
+        replacements: Patterns and their replacements in its source.
+        env: Additional environment variables.
+        needs: The packages that it imports in addition to torch.
     """
 
     repository: str
     folder: str
     script: str
     args: tuple[str, ...]
-    epochs: int
-    result: str
+    results: str
     data: Callable[[Path], None] = lambda _folder: None
-    lines: tuple[tuple[str, str], ...] = ()
-    sizes: tuple[tuple[str, str], ...] = ()
-    for_torchrun: tuple[str, ...] = ()
+    replacements: tuple[tuple[str, str], ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     needs: tuple[str, ...] = ()
 
@@ -68,7 +64,7 @@ def _pets(folder: Path) -> None:
     from PIL import Image
 
     (folder / "pets").mkdir()
-    pixels = torch.randint(256, (1800, 64, 64, 3), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
+    pixels = torch.randint(256, (360, 64, 64, 3), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
     for number, one in enumerate(pixels.numpy()):
         Image.fromarray(one).save(folder / "pets" / f"kind{number % 5}_{number}.jpg")
 
@@ -87,22 +83,20 @@ SCRIPTS = {
         "pytorch/examples",
         "distributed/ddp-tutorial-series",
         "multigpu_torchrun.py",
-        ("{epochs}", "1"),
-        epochs=200,
-        result="snapshot.pt",
+        ("10", "1"),
+        results=r"Epoch \d+ \| Batchsize: \d+ \| Steps: \d+",
     ),
     "minGPT-ddp": Public(
         "pytorch/examples",
         "distributed/minGPT-ddp/mingpt",
         "main.py",
         (
-            *("trainer_config.max_epochs={epochs}", "trainer_config.batch_size=8", "trainer_config.save_every=1"),
+            *("trainer_config.max_epochs=2", "trainer_config.batch_size=8", "trainer_config.save_every=1"),
             *("trainer_config.data_loader_workers=0", "trainer_config.use_amp=False"),
             *("gpt_config.n_layer=2", "gpt_config.n_head=2", "gpt_config.n_embd=64"),
             *("data_config.path=input.txt", "data_config.block_size=32", "data_config.truncate=0.2"),
         ),
-        epochs=20,
-        result="gpt_snapshot.pt",
+        results=r"\[RANK\d\] Epoch \d+ \| Iter \d+ \| \w+ Loss [\d.]+",
         data=_text,
         needs=("hydra", "fsspec", "boto3"),
     ),
@@ -111,14 +105,15 @@ SCRIPTS = {
         "imagenet",
         "main.py",
         (
-            *("--dummy", "-a", "resnet18", "-b", "24", "-j", "0", "--seed", "1", "--epochs", "{epochs}", "-p", "100"),
+            *("--dummy", "-a", "resnet18", "-b", "24", "-j", "0", "--seed", "1", "--epochs", "2", "-p", "100"),
             *("--dist-backend", "gloo", "--dist-url", "env://", "--world-size", "3"),
         ),
-        epochs=4,
-        result="",
-        sizes=(
-            (r"FakeData\(1281167, \(3, 224, 224\), 1000", "FakeData(1440, (3, 32, 32), 10"),
+        results=r"Loss \S+ \(\S+\)|Acc@1 [\d.]+ Acc@5 [\d.]+",
+        replacements=(
+            (r"FakeData\(1281167, \(3, 224, 224\), 1000", "FakeData(240, (3, 32, 32), 10"),
             (r"FakeData\(50000, \(3, 224, 224\), 1000", "FakeData(72, (3, 32, 32), 10"),
+            # All ranks would write the same files at the same time.
+            (r"'(checkpoint|model_best)\.pth\.tar'", r"""f'\1-{os.environ["RANK"]}.pth'"""),
         ),
         needs=("torchvision",),
     ),
@@ -127,12 +122,10 @@ SCRIPTS = {
         "examples",
         "cv_example.py",
         ("--data_dir", "pets", "--cpu"),
-        epochs=5,
-        result="",
+        results=r"epoch \d+: [\d.]+",
         data=_pets,
-        sizes=(
+        replacements=(
             (r'"resnet50d", pretrained=True', '"resnet18", pretrained=False'),
-            (r'"num_epochs": 3', '"num_epochs": {epochs}'),
             (r'"batch_size": 64, "image_size": 224', '"batch_size": 16, "image_size": 64'),
         ),
         needs=("accelerate", "timm", "torchvision"),
@@ -141,21 +134,21 @@ SCRIPTS = {
         "",
         "",
         "classify_texts.py",
-        ("{epochs}",),
-        epochs=5,
-        result="",
+        ("1",),
+        results=r"'train_loss': '?[\d.]+",
         needs=("accelerate", "datasets", "transformers"),
     ),
     "lightning": Public(
         "Lightning-AI/pytorch-lightning",
         "examples/pytorch/basics",
         "backbone_image_classifier.py",
-        ("--trainer.max_epochs={epochs}",),
-        epochs=3,
-        result="",
+        (
+            *("--trainer.max_epochs=1", "--trainer.limit_train_batches=100", "--trainer.logger=false"),
+            *("--trainer.devices=3", "--trainer.strategy=ddp"),
+        ),
+        results=r"test_loss\W+[\d.]+",
         data=_digits,
-        sizes=((r"^DATASETS_PATH = .*", 'DATASETS_PATH = "."'), (r", transform=transforms.ToTensor\(\)", "")),
-        for_torchrun=("--trainer.devices=3", "--trainer.strategy=ddp"),
+        replacements=((r"^DATASETS_PATH = .*", 'DATASETS_PATH = "."'), (r", transform=transforms.ToTensor\(\)", "")),
         env={"PL_USE_MOCKED_MNIST": "1"},
         needs=("jsonargparse", "lightning"),
     ),
@@ -163,13 +156,13 @@ SCRIPTS = {
 
 
 def source_of(script: Public, clones: Path) -> Path:
-    """Return the folder of a script; its repository is cloned unless it lies in `clones`, under its name.
+    """Return the directory of a script. Its repository is cloned unless `clones` already contains it.
 
     Raises:
-        subprocess.CalledProcessError: git cannot.
+        subprocess.SubprocessError: If git fails to clone the repository.
     """
     if not script.repository:
-        return Path(__file__).resolve().parent / "scripts"
+        return LOCAL_SCRIPTS
     into = clones / script.repository.partition("/")[2]
     if not into.exists():
         address = f"https://github.com/{script.repository}"
@@ -177,19 +170,15 @@ def source_of(script: Public, clones: Path) -> Path:
     return into / script.folder
 
 
-def prepare(script: Public, clones: Path, into: Path, epochs: int) -> int:
-    """Copy a script and its modules to a folder, for processors; returns how many lines were changed for reknit."""
-    changed = 0
-    for file in sorted(source_of(script, clones).iterdir()):
+def prepare(script: Public, clones: Path, into: Path) -> None:
+    """Copy a script and the files next to it into a directory, and generate its data."""
+    for file in source_of(script, clones).iterdir():
         if file.suffix == ".py":
             text = file.read_text()
-            for pattern, there in (*ON_CPU, *script.sizes):
-                text = re.sub(pattern, there.replace("{epochs}", str(epochs)), text, flags=re.MULTILINE)
-            for pattern, there in script.lines:
-                text, count = re.subn(pattern, there, text, flags=re.MULTILINE)
-                changed += count
-            (into / file.name).write_text(text)
+            for pattern, replacement in (*ON_CPU, *script.replacements):
+                text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
+            (into / file.name).write_text(f"import seeded\n{text}" if file.name == script.script else text)
         elif file.is_file():
-            (into / file.name).write_bytes(file.read_bytes())
+            shutil.copy(file, into)
+    shutil.copy(LOCAL_SCRIPTS / "seeded.py", into)
     script.data(into)
-    return changed

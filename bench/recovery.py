@@ -22,9 +22,12 @@ Per event:
     whole_again_s   from the signal until all workers take part again, the replacement too; of events that hit a place
                  for the first time in a run, since the restart of one that fails again and again is held back
 
-Other systems take part where they know the event: torchrun (DDP over gloo), `reknit run --restart` with the same
-script, reknit with a script that imports transformers, and torchft with the settings of its README and with short
-time-outs, from an environment of its own (see torchft_venv.py). `whole_again` compares those that belong together.
+The system `reknit` is ring mode. The other systems take part in the events that they support: torchrun (DDP over gloo),
+restart mode with the same script, variants whose script imports transformers, and torchft with the settings of its
+README and with short timeouts, from a separate environment (see torchft_venv.py). `whole_again` contains the ratios.
+
+`--systems reknit-restart,torchrun` also measures both launchers with the script that imports transformers, and compares
+their failure-free throughput. Both launchers train for the same time before the first kill.
 """
 
 from __future__ import annotations
@@ -42,15 +45,16 @@ from pathlib import Path
 from typing import Any
 
 import machine
+import restart_throughput
 import torchft_venv
 from figures import median_and_max
 from hosts import NoNetworks, own_network
 from job import NotInTime
 from offspring import Offspring
 from shock import Shock, System, befall, until_whole
-from system_reknit import Importing, Reknit, Restarted
+from system_reknit import Importing, Reknit, Restarted, RestartedImporting
 from system_torchft import Torchft, TunedTorchft
-from system_torchrun import Torchrun
+from system_torchrun import Torchrun, TorchrunImporting
 
 
 @dataclass(frozen=True)
@@ -82,19 +86,24 @@ ANY = tuple(BARS)
 SYSTEMS: dict[str, type[Reknit] | type[Torchrun] | type[Torchft]] = {
     "reknit": Reknit,
     "reknit-restart": Restarted,
+    "reknit-restart-transformers": RestartedImporting,
     "reknit-transformers": Importing,
     "torchrun": Torchrun,
+    "torchrun-transformers": TorchrunImporting,
     "torchft": Torchft,
     "torchft-tuned": TunedTorchft,
 }
 WHOLE_AGAIN = {
-    "restart_vs_torchrun": ("reknit-restart", "torchrun", 0.4),
+    "restart_vs_torchrun": ("reknit-restart", "torchrun", 0.10),
+    "restart_vs_torchrun_with_transformers": ("reknit-restart-transformers", "torchrun-transformers", 0.15),
     "transformers_vs_torch": ("reknit-transformers", "reknit", 1.5),
 }
 """Name of a ratio of medians of `whole_again_s` -> both systems, and what it may be."""
+MIN_THROUGHPUT = 0.95
+"""The lowest ratio of the failure-free throughput of restart mode to that of torchrun."""
 TOGETHER = {"torchft": ("torchft", "torchft-tuned")}
 """Names of systems that are measured with more than one setting."""
-FEWER = 10
+FEWER = 3
 """Events of the other systems, by default: each takes seconds to minutes."""
 
 
@@ -229,6 +238,9 @@ def measured(systems: list[str], options: Options, python: Callable[[], Path] = 
     document: dict[str, Any] = {}
     details: dict[str, Any] = {"event": options.event, "workers": options.workers, "seed": options.seed}
     details["machine"] = machine.describe()
+    compares_launchers = {"reknit-restart", "torchrun"} <= set(systems) and options.event in Restarted.events
+    if compares_launchers:
+        systems = list(dict.fromkeys([*systems, "reknit-restart-transformers", "torchrun-transformers"]))
     for name in systems:
         if why := hindrance(name, options, python):
             document[name] = {"skipped": why}
@@ -248,6 +260,17 @@ def measured(systems: list[str], options: Options, python: Callable[[], Path] = 
     if "reknit" in systems:
         document["bar"] = str(BARS[options.event])
         document["misses"] = misses(options.event, document["reknit"])
+    if compares_launchers:
+        rates = restart_throughput.steps_per_second(options.workers)
+        ratio = round(rates["reknit-restart"] / rates["torchrun"], 3)
+        document["throughput"] = {"steps_per_s": rates, "restart_vs_torchrun": ratio}
+        if ratio < MIN_THROUGHPUT:
+            document["misses"].append(f"throughput {ratio}, bar {MIN_THROUGHPUT}")
+    document["misses"] += [
+        f"{name}: {figures['unrecovered']} events without recovery"
+        for name in ("reknit-restart", "reknit-restart-transformers")
+        if (figures := document.get(name, {})).get("unrecovered")
+    ]
     document["misses"] += [
         f"{name} {ratio}, bar {WHOLE_AGAIN[name][-1]}"
         for name, ratio in document["whole_again"].items()
@@ -262,7 +285,8 @@ def main() -> int:
         description=(__doc__ or "").splitlines()[0],
         epilog=f"Exit status 1 if reknit misses its bar. Bars: {bars}; always: no step lost, the survivors' processes "
         "kept. They are meant for at least 50 events on a machine that does nothing else. Where both were measured: "
-        + "; ".join(f"{a} until all take part again ≤ {most} × {b}" for a, b, most in WHOLE_AGAIN.values()),
+        + "; ".join(f"{a} until all take part again ≤ {most} × {b}" for a, b, most in WHOLE_AGAIN.values())
+        + f"; failure-free throughput of reknit-restart ≥ {MIN_THROUGHPUT} × torchrun",
     )
     parser.add_argument("--systems", default="reknit", help=f"which, separated by commas: {', '.join(SYSTEMS)}")
     parser.add_argument("--event", choices=ANY, default="kill-worker")
@@ -290,8 +314,9 @@ def main() -> int:
     if args.json:
         print(json.dumps(document, indent=2))
     else:
-        for name in systems:
-            print(name, json.dumps(document[name]))
+        for name in (*SYSTEMS, "whole_again", "throughput"):
+            if name in document:
+                print(name, json.dumps(document[name]))
     for miss in document["misses"]:
         _say(f"missed: {miss}")
     return 1 if document["misses"] else 0

@@ -17,6 +17,7 @@ from offspring import Offspring
 from processes import Processes
 from shock import Shock
 from steplog import mended_at, restarted_at
+from system_torchrun import Torchrun, TorchrunImporting
 
 from reknit.core.bus.bus import Received
 from reknit.core.events import (
@@ -46,8 +47,6 @@ class Reknit(Processes):
     """`reknit run`; where whole nodes are hit, one of them a node over `reknit up`."""
 
     within = 60.0
-    imports: tuple[str, ...] = ()
-    """Modules that the script imports besides torch."""
 
     def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
         super().__init__(offspring, folder)
@@ -60,10 +59,10 @@ class Reknit(Processes):
             offspring,
             folder,
             "steps_reknit.py",
-            [str(self.steps), *(f"--import={module}" for module in self.imports)],
+            self.script_args,
             workers=1 if by_node else workers,
             nodes=workers if by_node else 1,
-            flags=["--max-restarts", "1000000"],
+            flags=["--ring", "--max-restarts", "1000000"],
             hosts=self._hosts,
         )
 
@@ -149,26 +148,28 @@ class Importing(Reknit):
 
 
 class Restarted(Reknit):
-    """`reknit run --restart` with torchrun's script."""
+    """`reknit run` in restart mode, with the same script and the same warmup time as torchrun."""
 
-    within = 60.0
     events = ("kill-worker",)
-    settings = "--restart; the script that torchrun gets, saved every 20 steps"
+    settings = "defaults, but --max-restarts 1000000; saved every 20 steps"
+    warmup_seconds = Torchrun.warmup_seconds
 
     def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
         super().__init__(offspring, folder, event, workers)
-        self.job = Job(
-            offspring,
-            folder,
-            "steps_torchrun.py",
-            [str(self.steps)],
-            workers=workers,
-            flags=["--restart", "--max-restarts", "1000000"],
-        )
+        flags = ["--max-restarts", "1000000"]
+        self.job = Job(offspring, folder, "steps_torchrun.py", self.script_args, workers=workers, flags=flags)
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
         """When the first new process had completed a step."""
         return restarted_at(self.reader.look(), before, at)
+
+
+class RestartedImporting(Restarted):
+    """`reknit run` in restart mode, with a script that also imports transformers."""
+
+    imports = TorchrunImporting.imports
+    settings = f"{Restarted.settings}; imports transformers.trainer"
+    warmup_seconds = TorchrunImporting.warmup_seconds
 
 
 def stages(log: Sequence[Received], at: float) -> dict[str, float]:

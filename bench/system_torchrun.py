@@ -27,6 +27,7 @@ class Torchrun(Processes):
     shocks_a_run = 0
     events = ("kill-worker", "kill-node", "freeze")
     settings = SETTINGS
+    warmup_seconds = 10.0
 
     def __init__(self, offspring: Offspring, folder: Path, event: str, workers: int) -> None:
         super().__init__(offspring, folder)
@@ -70,7 +71,7 @@ class Torchrun(Processes):
         else:
             command += ["--standalone"]
         env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "OMP_NUM_THREADS": "1"}
-        command += [str(SCRIPTS / "steps_torchrun.py"), str(self.steps)]
+        command += [str(SCRIPTS / "steps_torchrun.py"), *self.script_args]
         self.offspring.start(command, tag=node, log=self.folder / "printed.log", env=env, cwd=self.folder)
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
@@ -84,3 +85,12 @@ class Torchrun(Processes):
     def stop(self) -> None:
         """End all."""
         self.offspring.end()
+
+
+class TorchrunImporting(Torchrun):
+    """torchrun with a script that also imports transformers."""
+
+    events = ("kill-worker",)
+    imports = ("transformers.trainer",)
+    settings = f"{SETTINGS}; imports transformers.trainer"
+    warmup_seconds = 30.0

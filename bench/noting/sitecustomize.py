@@ -1,8 +1,6 @@
 """Notes what happens in a process, where `PYTHONPATH` names this folder: Python imports this file by its name.
 
     BENCH_NOTES=FILE    when it hears of a world: `pid`, `seq` in the log, `time` (wall)
-    BENCH_STEPS=FOLDER  when an optimizer has stepped: a file for each process, a line with the wall time for each step;
-                        while there is a file FOLDER.PID it waits there, half a second at most
 
 The process is not changed otherwise, and nothing is imported here that it would not import itself.
 """
@@ -58,20 +56,5 @@ def _note_arrivals(module):
     follow._on_live = noted  # noqa: SLF001
 
 
-def _note_steps(module):
-    folder = os.environ["BENCH_STEPS"]
-
-    def stepped(*_):
-        _note(f"{folder}/{os.getpid()}", f"{time.time()!r}\n")
-        for _ in range(25):
-            if not os.access(f"{folder}.{os.getpid()}", os.F_OK):
-                break
-            time.sleep(0.02)
-
-    module.register_optimizer_step_post_hook(stepped)
-
-
 if os.environ.get("BENCH_NOTES"):
     sys.meta_path.insert(0, _WhenImported("reknit.core.bus.follow", _note_arrivals))
-if os.environ.get("BENCH_STEPS"):
-    sys.meta_path.insert(0, _WhenImported("torch.optim.optimizer", _note_steps))

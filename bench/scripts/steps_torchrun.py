@@ -5,8 +5,9 @@ As torch's own tutorial on fault tolerance does it: the first rank saves (atomic
 
 from __future__ import annotations
 
+import argparse
+import importlib
 import os
-import sys
 from pathlib import Path
 
 import torch
@@ -52,4 +53,10 @@ def main(folder: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    parser = argparse.ArgumentParser()
+    parser.add_argument("folder")
+    parser.add_argument("--import", dest="modules", action="append", default=[], help="import this module first")
+    args = parser.parse_args()
+    for module in args.modules:
+        importlib.import_module(module)
+    main(args.folder)

@@ -1,31 +1,44 @@
-"""`bench/adopt.py` in small: the one script that needs no clone."""
+"""Tests of `bench/adopt.py`, with the one script that needs no cloned repository."""
 
 from __future__ import annotations
 
-import dataclasses
+from dataclasses import replace
 from pathlib import Path
 
 import adopt
 import pytest
-from public_scripts import SCRIPTS
+import torch
 
-RECORD = {"script": "s", "kills": 10, "hash_equal": True, "samples_once": True, "samples_per_s_vs_ddp": 0.95}
+from support.saved_files import saved_files
+
+OUTCOME = adopt.Outcome(results=["loss 0.5"], file_names={"model.pt"}, tensors={("model.pt", "/w"): "a"}, seconds=1.0)
 
 
 @pytest.mark.parametrize(
-    "worse",
-    [{"kills": 9}, {"hash_equal": False}, {"samples_once": False}, {"samples_per_s_vs_ddp": 0.94}, {"skipped": "why"}],
+    ("actual", "comparison"),
+    [
+        (replace(OUTCOME, results=["loss 0.6"]), "same_results"),
+        (replace(OUTCOME, file_names={"model.pt", "other.pt"}), "same_file_names"),
+        (replace(OUTCOME, tensors={("model.pt", "/w"): "b"}), "same_tensors"),
+    ],
 )
-def test_each_bar_can_be_missed(worse: dict[str, object]) -> None:
-    assert not adopt.misses([RECORD], 10)
-    assert len(adopt.misses([RECORD | worse], 10)) == 1
+def test_benchmark_fails_when_outcomes_differ(actual: adopt.Outcome, comparison: str) -> None:
+    assert adopt.misses({"script": adopt.compare(OUTCOME, OUTCOME)}) == []
+    assert adopt.misses({"script": adopt.compare(actual, OUTCOME)}) == [f"script: {comparison} is false"]
+
+
+def test_benchmark_fails_when_script_cannot_run() -> None:
+    assert adopt.misses({"script": {"error": "the script needs timm"}}) == ["script: the script needs timm"]
+
+
+def test_saved_files_differ_when_one_bit_of_nested_tensor_differs(tmp_path: Path) -> None:
+    torch.save({"optimizer": [torch.tensor(0.0)]}, tmp_path / "state.pt")
+    before = saved_files(tmp_path)
+    torch.save({"optimizer": [torch.tensor(-0.0)]}, tmp_path / "state.pt")
+    assert saved_files(tmp_path) != before
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_trainer_with_a_kill_has_the_calm_hash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SCRIPTS, "trainer", dataclasses.replace(SCRIPTS["trainer"], epochs=2))
-    found = adopt.measured("trainer", tmp_path, kills=1, seed=0)
-    assert (found["changed_lines"], found["kills"], found["hash_equal"], found["samples_once"]) == (0, 1, True, True)
-    assert found["median_s"] > 0
-    assert found["samples_per_s_vs_ddp"] > 0
+def test_trainer_script_matches_torchrun(tmp_path: Path) -> None:
+    assert adopt.misses({"trainer": adopt.measure("trainer", tmp_path)}) == []

@@ -82,12 +82,29 @@ def test_it_says_what_it_misses(event, bad, word):
     assert any(word in said for said in recovery.misses(event, recovery.summary(event, bad)))
 
 
-def test_what_belongs_together_is_compared(monkeypatch):
-    took = {"reknit-restart": 9.0, "torchrun": 20.0, "reknit": 1.0, "reknit-transformers": 1.4}
+@pytest.mark.parametrize(
+    ("plain", "transformers", "steps_per_second", "misses"),
+    [
+        (1.0, 3.0, 95.0, []),
+        (1.1, 3.0, 95.0, ["restart_vs_torchrun 0.11, bar 0.1"]),
+        (1.0, 3.2, 95.0, ["restart_vs_torchrun_with_transformers 0.16, bar 0.15"]),
+        (1.0, 3.0, 94.0, ["throughput 0.94, bar 0.95"]),
+        (1.0, None, 95.0, ["reknit-restart-transformers: 1 events without recovery"]),
+    ],
+)
+def test_restart_mode_is_compared_with_torchrun(monkeypatch, plain, transformers, steps_per_second, misses):
+    took = {"reknit-restart": plain, "reknit-restart-transformers": transformers}
+    took |= {"torchrun": 10.0, "torchrun-transformers": 20.0}
+    shocks = {name: [replace(FINE, recover_s=seconds, whole_again_s=seconds)] for name, seconds in took.items()}
+    rates = {"reknit-restart": steps_per_second, "torchrun": 100.0}
+    monkeypatch.setattr(recovery, "measure", lambda name, _options: shocks[name])
+    monkeypatch.setattr("restart_throughput.steps_per_second", lambda _workers: rates)
+    assert recovery.measured(["reknit-restart", "torchrun"], recovery.Options("kill-worker"))["misses"] == misses
+
+
+def test_ring_mode_is_compared_with_and_without_transformers(monkeypatch):
+    took = {"reknit": 1.0, "reknit-transformers": 1.4}
     monkeypatch.setattr(recovery, "measure", lambda name, _options: [replace(FINE, whole_again_s=took[name])])
-    found = recovery.measured(["reknit-restart", "torchrun"], recovery.Options("kill-worker"))
-    assert found["whole_again"] == {"restart_vs_torchrun": 0.45}
-    assert found["misses"] == ["restart_vs_torchrun 0.45, bar 0.4"]
     found = recovery.measured(["reknit", "reknit-transformers"], recovery.Options("kill-worker"))
     assert (found["whole_again"], found["misses"]) == ({"transformers_vs_torch": 1.4}, [])
 

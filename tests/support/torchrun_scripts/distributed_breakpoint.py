@@ -1,0 +1,38 @@
+"""Rank 0 enters the debugger at step BREAK_AT while the other ranks wait."""
+import hashlib, os
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+def result(net):
+    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
+    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
+    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+
+BREAK_AT = int(os.environ.get("BREAK_AT", -1))
+dist.init_process_group("gloo")
+rank, world = dist.get_rank(), dist.get_world_size()
+torch.manual_seed(0)
+features = torch.randn(960, 16)
+data = TensorDataset(features, features[:, :4].argmax(1))
+sampler = DistributedSampler(data)
+loader = DataLoader(data, batch_size=8, sampler=sampler)
+model = DDP(nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4)))
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+step = 0
+for epoch in range(3):
+    sampler.set_epoch(epoch)
+    for x, y in loader:
+        loss = F.cross_entropy(model(x), y)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        step += 1
+        if step == BREAK_AT:
+            dist.breakpoint(rank=0)
+if rank == 0:
+    print(result(model.module), f"steps={step}")
+dist.destroy_process_group()

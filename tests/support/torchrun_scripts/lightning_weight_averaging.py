@@ -1,0 +1,43 @@
+"""Lightning applies StochasticWeightAveraging to a network with batch normalization."""
+import hashlib, os
+import lightning as L
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+from lightning.pytorch.callbacks import StochasticWeightAveraging
+
+def result(net):
+    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
+    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
+    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+
+def loader(n, seed, shuffle=False, noise=0.0):
+    x = torch.randn(n, 16, generator=torch.Generator().manual_seed(seed))
+    return DataLoader(TensorDataset(x + noise * x.flip(1), x[:, :4].argmax(1)), batch_size=8, shuffle=shuffle)
+
+class Classifier(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(16, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 4))
+
+    def training_step(self, batch, batch_idx):
+        loss = F.cross_entropy(self.net(batch[0]), batch[1])
+        self.log("train_loss", loss)
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.9)
+
+OUT = os.environ.get("OUT", "out")
+L.seed_everything(0)
+parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 3}
+model = Classifier()
+swa = StochasticWeightAveraging(swa_lrs=0.02, swa_epoch_start=3, annealing_epochs=2, device="cpu")
+trainer = L.Trainer(accelerator="cpu", max_epochs=6, callbacks=[swa], default_root_dir=OUT, log_every_n_steps=10,
+                    enable_progress_bar=False, **parallel)
+trainer.fit(model, loader(480, 1, shuffle=True))
+if trainer.is_global_zero:
+    x, y = loader(400, 2).dataset.tensors
+    accuracy = (model.eval().net(x).argmax(1) == y).float().mean()
+    print(result(model), f"averaged={int(swa.n_averaged)} accuracy={accuracy:.4f} running_var={model.net[1].running_var.mean():.4f}")
