@@ -100,6 +100,13 @@ def test_parent_code_runs_once_when_script_spawns_its_ranks(place: Place) -> Non
     assert_same_outcome(place, actual, expected)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("sets_port", [False, True])
+def test_single_rank_hosts_its_own_store(place: Place, sets_port: bool) -> None:
+    flags = ["--master-port", free_port()] if sets_port else []
+    assert "updates=8" in result_line(run(place, [*REKNIT, "run", *flags], "ema", "actual"))
+
+
 def test_last_lines_name_damaged_data_file(place: Place) -> None:
     command = start(place, REKNIT_RUN, "file_per_sample", "actual", DAMAGED="1")
     assert command.wait(TIMEOUT) == 1, command.shown

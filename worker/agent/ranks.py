@@ -21,7 +21,7 @@ from reknit.core.events import RankError, WorkerPulse, WorldChanged
 from reknit.core.settings.child_process_env import AgentContext
 from reknit.worker.restart import channel, output
 from reknit.worker.restart.channel import Progress
-from reknit.worker.restart.environment import rank_environment
+from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
 from . import procfs
 from .decision.inputs import Exited, Input, Selected
@@ -98,7 +98,9 @@ class Ranks:
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
         """Return a copy of the socket for the attempt's store, or ``None`` if this node does not host one."""
         master = self._processes.get(world.members[0].worker)
-        return master.port.dup() if master is not None and not self._options.tf_config else None
+        if master is None or self._options.tf_config or not uses_agent_store(world):
+            return None
+        return master.port.dup()
 
     def start(self, world: WorldChanged, *, stall_after: float, imports_file: str, keep_ports: bool) -> None:
         """Start the script in this node's processes.
@@ -117,6 +119,9 @@ class Ranks:
         if not keep_ports:
             for _, worker in local:
                 self._processes[worker].port.close()
+            if self._master_port is not None and not uses_agent_store(world):
+                self._master_port.close()
+                self._master_port = None
         for local_rank, (rank, worker) in enumerate(local):
             directory = self._logs.of_rank(world.restarts, local_rank)
             environment = rank_environment(

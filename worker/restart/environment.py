@@ -49,7 +49,7 @@ def rank_environment(
         "TORCHELASTIC_RESTART_COUNT": world.restarts,
         "TORCHELASTIC_MAX_RESTARTS": max_restarts,
         "TORCHELASTIC_RUN_ID": options.run_id,
-        "TORCHELASTIC_USE_AGENT_STORE": True,
+        "TORCHELASTIC_USE_AGENT_STORE": uses_agent_store(world),
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": inherited.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
     }
     if options.virtual_local_rank:
@@ -58,6 +58,15 @@ def rank_environment(
         cluster = {"worker": [member.address for member in members]}
         values["TF_CONFIG"] = json.dumps({"cluster": cluster, "task": {"type": "worker", "index": rank}})
     return {name: str(value) for name, value in values.items()}
+
+
+def uses_agent_store(world: WorldChanged) -> bool:
+    """Return whether the agent hosts the store of an attempt. Otherwise the script's rank 0 hosts it.
+
+    A single process may spawn its own ranks and choose its own port. If the agent claimed to host the store, those
+    ranks would all wait for a server on that port.
+    """
+    return len(world.members) > 1
 
 
 def _device(local_rank: int, visible: str | None) -> str:
