@@ -20,7 +20,11 @@ def saved_files(directory: Path) -> dict[str, dict[str, str]]:
     Other content is ignored, because logs and training state contain times and absolute paths.
     """
     files = (file for file in directory.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
-    return {str(file.relative_to(directory)): _digests(file) for file in files}
+    return {
+        # Lightning's checkpoints use absolute paths as dictionary keys.
+        str(file.relative_to(directory)): {key.replace(str(directory), ""): one for key, one in _digests(file).items()}
+        for file in files
+    }
 
 
 def _digests(file: Path) -> dict[str, str]:
