@@ -1,4 +1,4 @@
-"""Elastic data-parallel PyTorch training: `reknit.join()` in the script, `reknit run script.py` on the command line."""
+"""Elastic, fault-tolerant PyTorch training. Start a script with `reknit run`, and see `State` and `join`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ if TYPE_CHECKING:
     from .formats.state_dicts import load
     from .worker.file_cache.open_file import open as open  # noqa: A004
     from .worker.gradient.rounds_per_step import GradientNoise
+    from .worker.resume.state import State
     from .worker.session.lease_api import lease
     from .worker.session.ring_api import Ring, join
     from .worker.training_loop.step_api import Step
 
-__all__ = ["GradientNoise", "Ring", "ShardsFailed", "Step", "join", "lease", "load"]
+__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load"]
 # not `open`: who imports all of it means the one that is built in
 _HOMES = {
     "GradientNoise": "reknit.worker.gradient.rounds_per_step",
@@ -23,6 +24,7 @@ _HOMES = {
     "load": "reknit.formats.state_dicts",
     "open": "reknit.worker.file_cache.open_file",
     "Ring": "reknit.worker.session.ring_api",
+    "State": "reknit.worker.resume.state",
     "Step": "reknit.worker.training_loop.step_api",
 }
 

@@ -84,7 +84,7 @@ class Agent:
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._remembered = Remembered(context.run)
-        self._ranks = Ranks(context, self._running, self._feed)
+        self._ranks = Ranks(context, self._running, self._feed, self._post)
         self._store: ForkServerProcess | None = None
         self._imports_file = packages_to_preload.beside(forkserver.sources)
         self._recorded_imports = self._imports_file.with_suffix(".recorded")
@@ -206,6 +206,8 @@ class Agent:
         self._state = decision.state
         for action in decision.do:
             self._do(action)
+        if not self._state.healthy:
+            self._ranks.stop_waiting()
         if self._state.training_mode == "ring":
             for place in self._state.places:
                 if place.phase == "alive":
@@ -344,7 +346,8 @@ class Agent:
             case StartRanks():
                 self._start_ranks(action)
             case AskToLeave(worker=worker) if worker in self._ranks:
-                self._ranks.stop(worker, self._state.stop_signal)
+                state = self._state
+                self._ranks.stop(worker, state.stop_signal, graceful=state.healthy, leaving=state.mode != "running")
             case AskToLeave(worker=worker) if worker in self._running:
                 self._running[worker].signal(signal.SIGTERM)
             case Kill(worker=worker) if worker in self._running:
@@ -370,8 +373,7 @@ class Agent:
         try:
             self._ranks.start(
                 action.world,
-                # Reporting a stall is slow, so a rank only does it when half of the time to the first action is over.
-                stall_after=min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2,
+                spec,
                 imports_file=str(self._recorded_imports) if record_imports else "",
                 keep_ports=not action.serve_store,
             )
@@ -490,4 +492,4 @@ class Agent:
             self._say(f"PID {self._forkserver.guard} not reaped: it still waits for processes of this node")
         for running in self._running.values():
             running.finish()
-        await self._ranks.flush_output()
+        await self._ranks.close()

@@ -17,15 +17,17 @@ from pathlib import Path
 import msgspec
 
 from reknit.core.discovery.address import join
-from reknit.core.events import RankError, WorkerPulse, WorldChanged
+from reknit.core.events import JobSubmitted, RankError, WorkerPulse, WorldChanged
 from reknit.core.settings.child_process_env import AgentContext
 from reknit.worker.restart import channel, output
 from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
 from . import procfs
+from .decision.actions import Post
 from .decision.inputs import Exited, Input, Selected
 from .process.worker_process import Running
+from .snapshot_store import SnapshotStore
 
 _LISTEN_BACKLOG = 4096
 
@@ -41,6 +43,9 @@ class RankProcess:
     progress: Progress | None = None
     error: RankError | None = None
     stop_requested: bool = False
+    looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
+    ready_to_stop: bool = False  # It has saved, and waits for the signal.
+    deferred_signal: int = 0  # Sent once the rank has saved.
     awaits_ring: bool = False  # The script has selected ring mode and waits for the confirmation.
 
     @property
@@ -61,11 +66,20 @@ class Ranks:
         context: The agent's context.
         running: The agent's processes by worker name.
         feed: Passes an input to the agent's reducer.
+        post: Publishes an event.
     """
 
-    def __init__(self, context: AgentContext, running: Mapping[str, Running], feed: Callable[[Input], None]) -> None:
+    def __init__(
+        self,
+        context: AgentContext,
+        running: Mapping[str, Running],
+        feed: Callable[[Input], None],
+        post: Callable[[Post], None],
+    ) -> None:
         self._context, self._options = context, context.ranks
-        self._running, self._feed = running, feed
+        self._running, self._feed, self._post = running, feed, post
+        self._snapshots = SnapshotStore(context)
+        self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._processes: dict[str, RankProcess] = {}
         self._master_port: socket.socket | None = None
         self._console = context.ranks.console or (0, 1, 2)
@@ -102,12 +116,12 @@ class Ranks:
             return None
         return master.port.dup()
 
-    def start(self, world: WorldChanged, *, stall_after: float, imports_file: str, keep_ports: bool) -> None:
+    def start(self, world: WorldChanged, spec: JobSubmitted, *, imports_file: str, keep_ports: bool) -> None:
         """Start the script in this node's processes.
 
         Args:
             world: The event that assigns the ranks.
-            stall_after: Seconds without a collective after which a rank reports a stall.
+            spec: The job's submission.
             imports_file: Where the last rank records its imports; empty if they are already known.
             keep_ports: Whether to keep the reserved ports bound, so that no store can take their place.
 
@@ -115,6 +129,9 @@ class Ranks:
             UsageError: If the options cannot be applied to a rank.
             OSError: If the log directory cannot be created.
         """
+        self._generation, self._spec = world.generation, spec
+        # Reporting a stall is slow, so a rank only does it when half of the time to the first action is over.
+        stall_after = min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
         if not keep_ports:
             for _, worker in local:
@@ -156,15 +173,43 @@ class Ranks:
         running.is_congested = lambda: self._writer.full
         return direct
 
-    def stop(self, worker: str, number: int) -> None:
-        """Send a stop signal to a process and its process group, as torchrun does."""
+    def stop(self, worker: str, number: int, *, graceful: bool, leaving: bool) -> None:
+        """Send a stop signal to a process and its process group, as torchrun does.
+
+        Args:
+            worker: The process.
+            number: The signal.
+            graceful: Whether all ranks are healthy. A script that uses ``State`` then saves before it gets the signal.
+            leaving: Whether this node leaves the job.
+        """
         self._receive_all(worker)
-        self._processes[worker].stop_requested = True
+        process = self._processes[worker]
+        process.stop_requested = True
+        process.deferred_signal = number
+        if graceful and process.looping:
+            with suppress(ConnectionError):
+                channel.send(process.channel, channel.StopRequested(leaving))
+        else:
+            self._send_deferred_signal(worker)
+
+    def stop_waiting(self) -> None:
+        """Send all deferred signals. The ranks cannot save after one of them has failed."""
+        for worker in self._processes:
+            self._send_deferred_signal(worker)
+
+    def _send_deferred_signal(self, worker: str) -> None:
+        process = self._processes[worker]
+        number, process.deferred_signal = process.deferred_signal, 0
+        if not number:
+            return
         running = self._running[worker]
         try:
             os.killpg(running.hand.pid, number)
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
             running.signal(number)
+        if process.ready_to_stop:
+            with suppress(ConnectionError):
+                channel.send(process.channel, channel.SignalSent())
 
     def confirm_ring(self, worker: str) -> None:
         """Let a process that has selected ring mode continue as a ring worker. Does nothing for other processes."""
@@ -211,8 +256,9 @@ class Ranks:
             )
         return tuple(heartbeats)
 
-    async def flush_output(self) -> None:
-        """Wait until all output of the ranks has been written."""
+    async def close(self) -> None:
+        """Stop serving snapshots, and wait until all output of the ranks has been written."""
+        await asyncio.to_thread(self._snapshots.close)
         await asyncio.to_thread(self._writer.flush)
 
     def _listen(self, port: int) -> socket.socket:
@@ -234,7 +280,7 @@ class Ranks:
         """Handle one message of a process. Returns whether there was one."""
         process = self._processes[worker]
         try:
-            message, _ = channel.receive(process.channel)
+            message, descriptors = channel.receive(process.channel)
         except BlockingIOError:
             return False
         except EOFError:
@@ -247,7 +293,34 @@ class Ranks:
                 process.error = message.error
             case channel.Select(mode=mode, reason=reason):
                 process.awaits_ring = mode == "ring"
-                # The reducer may be running now, because it asked to stop this process.
-                selected = Selected(worker, mode, reason, time.monotonic(), uses_network=True)
-                asyncio.get_running_loop().call_soon(self._feed, selected)
+                self._select(Selected(worker, mode, reason, time.monotonic(), uses_network=True))
+            case channel.Attach():
+                self._attach(worker)
+            case channel.HoldFile(name=name):
+                self._snapshots.hold(name, descriptors[0])
+            case channel.ReleaseFile(name=name):
+                self._snapshots.release(name)
+            case channel.CheckpointEnded(event=event):
+                self._post(Post(event, f"{event.checkpoint}-ended"))
+            case channel.Looping() | channel.ReadyToStop():
+                process.looping = isinstance(message, channel.Looping) and message.looping
+                process.ready_to_stop |= isinstance(message, channel.ReadyToStop)
+                if not process.looping:
+                    self._send_deferred_signal(worker)
         return True
+
+    def _select(self, selected: Selected) -> None:
+        # The reducer may be running now, because it asked to stop this process.
+        asyncio.get_running_loop().call_soon(self._feed, selected)
+
+    def _attach(self, worker: str) -> None:
+        self._select(Selected(worker, "restart", "used reknit.State", time.monotonic()))
+        attached = channel.Attached(
+            self._generation,
+            self._snapshots.paths(),
+            self._snapshots.listen(),
+            self._spec.checkpoint_every_steps,
+            self._spec.checkpoint_every_seconds,
+        )
+        with suppress(ConnectionError):
+            channel.send(self._processes[worker].channel, attached)

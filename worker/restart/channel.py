@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Sequence
 from typing import Literal
@@ -9,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from reknit.core import msgpack_codec
-from reknit.core.events import RankError, Stall
+from reknit.core.events import CheckpointCommitted, CheckpointFailed, RankError, Stall
 
 _MAX_MESSAGE_BYTES = 128 * 1024
 
@@ -48,7 +49,76 @@ class Raised(msgspec.Struct, frozen=True, tag=True):
     error: RankError
 
 
-Message = Start | RingConfirmed | Select | Progress | Raised
+class Attach(msgspec.Struct, frozen=True, tag=True):
+    """Rank to agent: the script uses ``reknit.State``. The agent answers with ``Attached``."""
+
+
+class Attached(msgspec.Struct, frozen=True, tag=True):
+    """Agent to rank: what ``State`` needs to know."""
+
+    generation: int  # Of this attempt.
+    files: dict[str, str]  # The path of each snapshot file on this node, by name.
+    address: str  # Where the agent serves these files.
+    checkpoint_steps: int
+    checkpoint_seconds: float
+
+
+class HoldFile(msgspec.Struct, frozen=True, tag=True):
+    """Rank to agent: keep the snapshot file whose descriptor is sent with this message."""
+
+    name: str
+
+
+class ReleaseFile(msgspec.Struct, frozen=True, tag=True):
+    """Rank to agent: a snapshot file is no longer needed."""
+
+    name: str
+
+
+class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
+    """Rank to agent: publish this event."""
+
+    event: CheckpointCommitted | CheckpointFailed
+
+
+class Looping(msgspec.Struct, frozen=True, tag=True):
+    """Rank to agent: whether the script is in ``state.loop()``, where it answers ``StopRequested``."""
+
+    looping: bool
+
+
+class StopRequested(msgspec.Struct, frozen=True, tag=True):
+    """Agent to rank: save at a step boundary with all other ranks, then answer with ``ReadyToStop``."""
+
+    leaving: bool  # This node leaves the job.
+
+
+class ReadyToStop(msgspec.Struct, frozen=True, tag=True):
+    """Rank to agent: the state is saved, and the rank waits for its stop signal."""
+
+
+class SignalSent(msgspec.Struct, frozen=True, tag=True):
+    """Agent to rank: the stop signal has been sent."""
+
+
+Message = (
+    Start | RingConfirmed | Select | Progress | Raised
+    | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
+)  # fmt: skip
+
+_to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.
+
+
+def set_agent(channel: socket.socket | None) -> None:
+    """Remember or forget this rank's end of its channel."""
+    _to_agent.clear()
+    if channel is not None:
+        _to_agent[os.getpid()] = channel
+
+
+def to_agent() -> socket.socket | None:
+    """Return the channel to the agent, or ``None`` if this process is not a rank in restart mode."""
+    return _to_agent.get(os.getpid())
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
@@ -65,13 +135,15 @@ def send(channel: socket.socket, message: Message, descriptors: Sequence[int] = 
     socket.send_fds(channel, [msgpack_codec.encode(message)], descriptors)
 
 
-def receive(channel: socket.socket) -> tuple[Message, list[int]]:
+def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list[int]]:
     """Return the next message and the file descriptors that came with it.
 
     Raises:
         EOFError: If the other end is closed.
-        BlockingIOError: If the socket is non-blocking and no message is waiting.
+        BlockingIOError: If no message is waiting, and the socket is non-blocking or ``wait`` is false.
     """
+    if not wait:
+        channel.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     try:
         data, descriptors, _, _ = socket.recv_fds(channel, _MAX_MESSAGE_BYTES, 3)
     except ConnectionResetError:

@@ -98,6 +98,7 @@ class _Rank:
         if self._start.imports_file:
             packages_to_preload.record_import_order(self._start.environment, process_group_exists)
         mode.on_select_ring(self._select_ring)
+        channel.set_agent(self._agent)
         process_main.seed_generators(context)
         self._reporter.start()
         error = script_runner.run(self._order.script, args, module=self._order.module)
@@ -125,6 +126,7 @@ class _Rank:
         channel.send(self._agent, channel.Select("ring", reason))
         channel.receive(self._agent)  # If the job is in restart mode, it fails, and the agent stops this process.
         self._agent.close()
+        channel.set_agent(None)
         packages_to_preload.stop_recording()
         for name in (*self._start.environment, RANK):
             os.environ.pop(name, None)

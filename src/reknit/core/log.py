@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import sys
 import traceback
 from collections.abc import MutableMapping
 from typing import Any, cast
 
-import structlog
+# structlog imports rich, which draws a random number. Importing reknit must not change a script's results.
+_random_state = random.getstate()
+import structlog  # noqa: E402
+
+random.setstate(_random_state)
 
 FORMAT = "REKNIT_LOG_FORMAT"
 LEVEL = "REKNIT_LOG_LEVEL"

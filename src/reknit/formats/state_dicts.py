@@ -54,12 +54,12 @@ def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
 @parsing("the index of the checkpoint")
 def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict[str, Any], list[str]]:
     """Return the state dicts by name, as views of the checkpoint's memory, and what cannot be made here, with why."""
-    layout, skeleton = restored.layout, msgpack_codec.unpack(restored.layout.skeleton)
+    skeleton = msgpack_codec.unpack(restored.layout.skeleton)
     views: dict[int, torch.Tensor] = {}
 
     def tensor(number: int) -> torch.Tensor:
         if number not in views:  # tied ones are one tensor, as they were
-            views[number] = _view(restored.memory, layout.entries[number])
+            views[number] = _assemble(restored, *_pieces(skeleton, number))
         return views[number]
 
     modules: dict[str, dict[str, Any]] = {}
@@ -110,9 +110,11 @@ def model_in(state: Mapping[str, Any], what: str) -> str:
 @parsing("the index of the checkpoint")
 def of_modules(layout: Layout) -> list[Entry]:
     """What a state holds of modules: parameters and buffers, without the moments of optimizers."""
-    places = msgpack_codec.unpack(layout.skeleton)["places"]
+    skeleton = msgpack_codec.unpack(layout.skeleton)
+    places = skeleton["places"]
     extra = tuple({f"{name.partition('.')[0]} extra state" for name, *_ in places})
-    numbers = {number for _, _, number, *_ in places if number is not None}
+    tensors = [number for _, _, number, *_ in places if number is not None]
+    numbers = {entry for number in tensors for entry, _ in _pieces(skeleton, number)[1]}
     return [one for n, one in enumerate(layout.entries) if n in numbers or one.path.startswith(extra)]
 
 
@@ -121,6 +123,22 @@ def configurations(layout: Layout) -> Mapping[str, Mapping[str, str]]:
     """What `model_config.config_files` gave for each module, by the module's name."""
     found: Mapping[str, Mapping[str, str]] = msgpack_codec.unpack(layout.skeleton).get("configurations", {})
     return found
+
+
+def _pieces(skeleton: Mapping[str, Any], number: int) -> tuple[list[int], list[tuple[int, list[int]]]]:
+    """Return the shape of a sharded tensor, and the entry and offset of each shard. Other tensors have one entry."""
+    shape, pieces = skeleton["tensors"][number] if "tensors" in skeleton else ([], [(number, [])])
+    return shape, pieces
+
+
+def _assemble(restored: Restored, shape: list[int], pieces: list[tuple[int, list[int]]]) -> torch.Tensor:
+    shards = [(_view(restored.memory, restored.layout.entries[entry]), offset) for entry, offset in pieces]
+    if not shape:
+        return shards[0][0]
+    whole = shards[0][0].new_empty(shape)
+    for shard, offset in shards:
+        whole[tuple(slice(at, at + size) for at, size in zip(offset, shard.shape, strict=True))] = shard
+    return whole
 
 
 def _view(memory: memoryview, entry: Entry) -> torch.Tensor:

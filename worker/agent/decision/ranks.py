@@ -40,7 +40,7 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
         return Decision(state)
     state = replace(state, others_run=world.status == "running")
     if state.attempt:
-        return _stop_attempt(state, now)
+        return _stop_attempt(replace(state, attempt_failed=state.attempt_failed or not world.planned), now)
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
     if not ranks or tuple(ranks) != state.announced or state.announced != _idle_members(state):
         return Decision(state)
@@ -49,7 +49,8 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
         assert place is not None
         state = state.with_place(replace(place, rank=rank, member=True))
     spans_hosts = len({split(member.address)[0] for member in world.members}) > 1
-    state = replace(state, attempt=world.generation, stopping=False, untrusted=spans_hosts and not state.allow_remote)
+    state = replace(state, attempt=world.generation, stopping=False, attempt_failed=False)
+    state = replace(state, untrusted=spans_hosts and not state.allow_remote)
     return Decision(state, (StartRanks(world, serve_store=not state.untrusted),))
 
 
@@ -147,7 +148,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         if place.wanted and state.mode == "running":
             vacant = replace(vacant, phase="waiting", due=exited.now + (0.0 if requested else _RESPAWN_PAUSE))
         return Decision(state.with_place(vacant), (post,))
-    state = state.with_place(vacant)
+    state = replace(state.with_place(vacant), attempt_failed=state.attempt_failed or not event.expected)
     return Decision(state, (post,)) if event.expected else _stop_attempt(state, exited.now).onto((post,))
 
 

@@ -103,8 +103,14 @@ class State:
     announcements: int = 0
     attempt: int = 0  # Generation of the attempt that this node takes part in; 0 if there is none.
     stopping: bool = False  # The ranks of that attempt have been asked to stop.
+    attempt_failed: bool = False  # A rank or a node of that attempt has failed.
     untrusted: bool = False  # That attempt spans hosts, although `allow_remote` is not set.
     others_run: bool = False  # The latest world is running.
+
+    @property
+    def healthy(self) -> bool:
+        """Whether all ranks of the attempt can still reach a step boundary together."""
+        return not self.attempt_failed and self.mode != "failing"
 
     def place(self, worker: str) -> Place | None:
         """Return the place of a worker id, None if it is not of this node."""

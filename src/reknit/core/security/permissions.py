@@ -26,7 +26,7 @@ _EVENTS = {
     },
     # Also the launcher, and the commands of whoever has the node's key.
     "agent": {
-        "checkpoint": "requested",
+        "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
         "job": "submitted mode imports hosts scaled drain stop chaos finished",
         "monitor": "silenced",
         "node": "joined ready left",

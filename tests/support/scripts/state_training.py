@@ -1,0 +1,166 @@
+"""Training with `reknit.State`: `state_training.py KIND`, where KIND is ema, gan, contrastive or fsdp.
+
+Options come from the environment. FAULTS lists `rank:step:action` items, separated by commas. Each happens once, at
+the end of that step. The action `kill` kills the rank, and `pause` holds it until the file `continue-STEP` exists.
+Each rank appends its steps to `steps-RANK.jsonl`, and rank 0 prints a line that starts with RESULT.
+"""
+
+import hashlib
+import json
+import os
+import random
+import signal
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import torch.distributed.nn
+import torch.nn.functional as F
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+
+import reknit
+
+kind, option = sys.argv[1], os.environ.get
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+
+
+class Augmented(Dataset):
+    def __init__(self, noise):
+        generator = torch.Generator().manual_seed(0)
+        self.x, self.y = torch.randn(2, int(option("SAMPLES", "96")), 16, generator=generator)
+        self.noise = noise
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        with open(f"loaded-{rank}", "a") as loaded:
+            print(index, file=loaded)
+        noise = torch.randn(16) + random.random() + np.random.rand() if self.noise else 0
+        return index, self.x[index] + 0.1 * noise, self.y[index]
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        data = Augmented(noise=False)
+        order = list(range(rank, len(data), dist.get_world_size()))
+        random.Random(1).shuffle(order)
+        return (data[index] for index in order)
+
+
+def make_loader(name):
+    data = Augmented(noise=True)
+    if name == "stateful":
+        from torchdata.stateful_dataloader import StatefulDataLoader
+
+        return StatefulDataLoader(data, 12, shuffle=True)
+    return {
+        "sampler": lambda: DataLoader(data, 4, sampler=DistributedSampler(data)),
+        "shuffle": lambda: DataLoader(data, 12, shuffle=True),
+        "generator": lambda: DataLoader(data, 12, shuffle=True, generator=torch.Generator().manual_seed(rank)),
+        "workers": lambda: DataLoader(data, 12, shuffle=True, num_workers=2),
+        "persistent": lambda: DataLoader(data, 12, num_workers=1, persistent_workers=True),
+        "stream": lambda: DataLoader(Stream(), 4),
+    }[name]()
+
+
+def inject_faults(step):
+    for fault in filter(None, option("FAULTS", "").split(",")):
+        victim, at, action = fault.split(":")
+        marker = Path(f"{action}-{at}")
+        if int(victim) == rank and int(at) == step and not marker.exists():
+            marker.touch()
+            if action == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            while not Path(f"continue-{at}").exists():
+                time.sleep(0.01)
+
+
+def whole(tensor):
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+torch.manual_seed(0)
+model = nn.Sequential(
+    nn.Linear(16, 128), nn.BatchNorm1d(128), nn.GELU(), nn.Dropout(0.1), nn.Linear(128, 127), nn.Linear(127, 16)
+)
+critic = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 1)))
+ema = torch.optim.swa_utils.AveragedModel(model)
+if kind == "fsdp":
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(model)
+else:
+    model = DistributedDataParallel(model, bucket_cap_mb=0.01)
+optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
+critic_optimizer = torch.optim.AdamW(critic.parameters(), 1e-3)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+loader = make_loader(option("LOADER", "sampler"))
+for seed in (torch.manual_seed, random.seed, np.random.seed):
+    seed(1 + rank)
+history, undeclared = [], 0
+
+state = reknit.State(
+    model=model,
+    critic=critic,
+    ema=ema,
+    optimizer=optimizer,
+    critic_optimizer=critic_optimizer,
+    scheduler=scheduler,
+    step=0,
+    epochs=0,
+    loss_sum=0.0,
+    history=history,
+    snapshot_every=int(option("SNAPSHOT_EVERY", "0")) or None,
+    on_resize=lambda old, new: print(f"RESIZED {old} {new}\n", end=""),
+)
+for epoch in state.loop(range(int(option("EPOCHS", "3")))):
+    state.epochs += 1
+    if isinstance(loader.sampler, DistributedSampler):
+        loader.sampler.set_epoch(state.epochs)
+    for indices, x, y in state.loop(loader):
+        output = model(x)
+        if kind == "gan":
+            critic_optimizer.zero_grad()
+            scores = critic(torch.cat([y, output.detach()]))
+            (F.softplus(-scores[: len(y)]) + F.softplus(scores[len(y) :])).mean().backward()
+            critic_optimizer.step()
+            loss = F.softplus(-critic.module(output)).mean()
+        elif kind == "contrastive":
+            logits = y @ torch.cat(torch.distributed.nn.all_gather(output)).T
+            loss = F.cross_entropy(logits, torch.arange(len(y)) + rank * len(y))
+        else:
+            loss = F.mse_loss(output, y)
+        undeclared += bool(option("UNDECLARED"))
+        (loss * (1 + undeclared)).backward()
+        state.step += 1
+        if state.step % int(option("ACCUMULATE", "1")) == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+        if kind == "ema" and state.step % 5 == 0 and rank == 0:
+            ema.update_parameters(model.module)
+        state.loss_sum += loss.item()  # Differs between ranks.
+        with open(f"steps-{rank}.jsonl", "a") as steps:
+            record = {"step": state.step, "epoch": epoch, "size": dist.get_world_size(), "samples": indices.tolist()}
+            print(json.dumps(record), file=steps)
+        time.sleep(float(option("STEP_SECONDS", "0")))
+        inject_faults(state.step)
+    scheduler.step()
+    history.append(loss.item())
+
+weights = {name: whole(tensor) for name, tensor in model.state_dict().items()}
+digest = hashlib.sha256(repr((state.loss_sum, history, state.epochs)).encode())
+for tensor in (*weights.values(), *critic.state_dict().values(), *ema.state_dict().values()):
+    digest.update(tensor.numpy().tobytes())
+digests = [None] * dist.get_world_size()
+dist.all_gather_object(digests, digest.hexdigest()[:12])
+if rank == 0:
+    torch.save(weights, "weights.pt")
+    print(f"RESULT {'-'.join(digests)} steps={state.step} ema_updates={ema.n_averaged}")
+dist.destroy_process_group()

@@ -1,0 +1,67 @@
+"""Copies snapshot files between a rank and the agent of another node, over reknit's authenticated links."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Sequence
+
+from reknit.core.events import Member
+from reknit.core.settings.child_process_env import RunContext
+from reknit.worker.joining import peer_connection
+from reknit.worker.links.mutual_tls import MutualTls
+from reknit.worker.links.peer_authentication import Hello
+
+PURPOSE = "snapshot"
+
+
+def connect(context: RunContext, node: str, address: str) -> socket.socket:
+    """Connect to the agent of ``node``.
+
+    Raises:
+        OSError: If the connection fails.
+        ReknitError: If nobody listens there, or authentication fails.
+    """
+    peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
+    hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
+    return peer_connection.dial(peer, hello, context.secret, given_up=bool, made=id, tls=MutualTls.of(context))
+
+
+def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryview]) -> None:
+    """Store the concatenation of ``contents`` on the other node, and wait for its confirmation."""
+    peer_connection.send(connection, {"put": name, "size": sum(map(len, contents))})
+    for piece in contents:
+        peer_connection.send_bytes(connection, memoryview(piece))
+    peer_connection.receive(connection)
+
+
+def get(connection: socket.socket, name: str, offset: int, target: memoryview) -> None:
+    """Fill ``target`` from a file on the other node."""
+    peer_connection.send(connection, {"get": name, "offset": offset, "size": len(target)})
+    peer_connection.receive_into(connection, target)
+
+
+def serve(connection: socket.socket, hold: Callable[[str, int], None], borrow: Callable[[str], int]) -> None:
+    """Answer requests until the connection ends, which raises.
+
+    Args:
+        connection: An authenticated connection.
+        hold: Takes ownership of the descriptor of a file that has arrived completely.
+        borrow: Returns a new descriptor for a file.
+    """
+    buffer = memoryview(bytearray(peer_connection.SLICE))
+    while True:
+        request = peer_connection.receive(connection)
+        size = request["size"]
+        with open(os.memfd_create("reknit-replica") if "put" in request else borrow(request["get"]), "r+b") as file:
+            for at in range(0, size, len(buffer)):
+                piece = buffer[: size - at]
+                if "put" in request:
+                    peer_connection.receive_into(connection, piece)
+                    os.pwrite(file.fileno(), piece, at)
+                else:
+                    os.preadv(file.fileno(), [piece], request["offset"] + at)
+                    peer_connection.send_bytes(connection, piece)
+            if "put" in request:
+                hold(request["put"], os.dup(file.fileno()))
+                peer_connection.send(connection, {})

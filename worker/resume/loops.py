@@ -1,0 +1,242 @@
+"""Tracks the position of nested ``state.loop()`` calls, and returns to a saved position.
+
+A *step* is an iteration that contains no other ``state.loop()``. Snapshots are taken between two steps.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+from torch.utils.data import DataLoader
+
+from reknit.core import msgpack_codec
+from reknit.core.errors import StateError, UsageError
+from reknit.formats.non_tensor_codec import decode
+
+from . import data, random_state
+from .coordinator import Coordinator
+from .items import Items
+from .random_state import RandomState
+from .snapshot_format import LOOPS
+
+_END = object()
+
+
+class Frame(msgspec.Struct, kw_only=True):
+    """The position of one loop."""
+
+    ordinal: int  # The number of loops that began before it in the same iteration of the enclosing loop.
+    at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
+    generators: list[bytes]  # The loader's own generators at that time.
+    at_iteration: RandomState | None = None  # Before the body of the current iteration.
+    started: int = 0  # Iterations that have begun.
+    samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
+    samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
+    ended: bool = False
+
+
+class Position(msgspec.Struct, frozen=True):
+    """The position of all open loops, outermost first."""
+
+    frames: list[Frame]
+    random: RandomState
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _Loop:
+    iterable: Any
+    frame: Frame
+    scalars: dict[str, Any] = dataclasses.field(default_factory=dict)  # Before the body of the current iteration.
+    inner_loops: int = 0  # In the current iteration.
+
+
+class Loops:
+    """The loops of one ``State``. The constructor is collective.
+
+    Args:
+        items: The declared items.
+        coordinator: Takes the snapshots.
+        on_resize: Called with the saved and the current world size after the state is restored, if they differ.
+    """
+
+    def __init__(self, items: Items, coordinator: Coordinator, on_resize: Callable[[int, int], object] | None) -> None:
+        self._items, self._coordinator, self._on_resize = items, coordinator, on_resize
+        self._device = items.accelerator()
+        self._open: list[_Loop] = []
+        self._outermost_loops = 0
+        self._warnings: set[str] = set()
+        self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
+        self._target = Position([], random_state.capture(self._device))
+        self._values: dict[str, Any] = {}
+        if self._saved is not None:
+            description = self._saved.description
+            self._target = msgpack_codec.decode(description.position, Position)
+            self._values = decode(description.items[LOOPS][1], items.tensor_factory(description.tensors, self._saved))
+
+    def run(self, iterable: Iterable[Any]) -> Iterator[Any]:
+        """Iterate over ``iterable``, from the saved position if there is one."""
+        depth = len(self._open)
+        if depth:
+            ordinal = self._open[-1].inner_loops
+            self._open[-1].inner_loops += 1
+        else:
+            ordinal = self._outermost_loops
+            self._outermost_loops += 1
+        if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
+            if not depth and not ordinal:
+                self._restore_items()  # The code after this loop must not see the initial weights.
+            return
+        loop = _Loop(iterable, self._begin_frame(iterable, depth, ordinal))
+        self._open.append(loop)
+        try:
+            if not depth:
+                self._coordinator.set_looping(looping=True)
+            yield from self._iterate(loop, depth)
+            if not depth:
+                loop.frame.ended = True
+                self._coordinator.loop_ended(self._locate)
+        finally:
+            if loop in self._open:
+                del self._open[depth:]
+                if not depth:
+                    self._coordinator.set_looping(looping=False)
+
+    def _iterate(self, loop: _Loop, depth: int) -> Iterator[Any]:
+        frame = loop.frame
+        self._warn(loop, data.resume_warning(loop.iterable))
+        iterator, total = self._create_iterator(loop, depth)
+        first = True
+        while (item := self._next(loop, iterator, check=first)) is not _END:
+            frame.started += 1
+            if self._saved is not None:
+                self._resume_iteration(depth)
+            frame.at_iteration = random_state.capture(self._device)
+            loop.scalars, loop.inner_loops = self._items.scalars(), 0
+            yield item
+            if loop not in self._open:
+                raise UsageError(
+                    "two state.loop() iterators are advanced in turn, but they must be nested or consecutive",
+                    hint="combine the iterables first, as in state.loop(zip(a, b))",
+                )
+            del self._open[depth + 1 :]
+            if self._saved is not None:
+                break
+            if not loop.inner_loops:
+                last = total is not None and 1 < total == frame.started
+                self._coordinator.step_completed(self._locate, first=first, last=last)
+            first = False
+        if self._saved is not None:
+            raise StateError(
+                f"the script did not return to the loop in which step {self._saved.step} was saved",
+                hint="loops must have the same lengths as before, and may depend only on declared state",
+            )
+
+    def _begin_frame(self, iterable: Any, depth: int, ordinal: int) -> Frame:
+        generators = data.generators(iterable)
+        if self._saved is not None:
+            target = self._target.frames[depth]
+            self._restore_random(target.at_start)
+            for generator, state in zip(generators, target.generators, strict=True):
+                generator.set_state(random_state.from_bytes(state))
+        return Frame(
+            ordinal=ordinal,
+            at_start=random_state.capture(self._device),
+            generators=[random_state.to_bytes(generator.get_state()) for generator in generators],
+            samples_per_step=data.samples_per_step(iterable),
+        )
+
+    def _create_iterator(self, loop: _Loop, depth: int) -> tuple[Iterator[Any], int | None]:
+        """Return the loop's iterator and its length. In the innermost saved loop, also restore the state."""
+        saved, frame, iterable = self._saved, loop.frame, loop.iterable
+        if saved is None:
+            return iter(iterable), data.length(iterable)
+        target = self._target.frames[depth]
+        innermost = depth == len(self._target.frames) - 1
+        frame.started = target.started if innermost else target.started - 1
+        if frame.samples_per_step and target.samples_per_step:
+            frame.samples_before = target.samples_before
+            if saved.resized or frame.samples_per_step != target.samples_per_step:
+                frame.samples_before += frame.started * target.samples_per_step
+                frame.started = 0
+            if frame.samples_before:
+                iterable = data.rest_of_epoch(iterable, frame.samples_before)
+        elif saved.resized and not isinstance(iterable, Sequence):
+            self._warn(loop, "only a DataLoader with a DistributedSampler can be redistributed at a new world size")
+        iterator: Iterator[Any]
+        if target.ended and not isinstance(iterable, Sequence):
+            iterator = iter(())
+        elif innermost and self._values["iterable"] is not None and not saved.resized:
+            iterable.load_state_dict(self._values["iterable"])
+            iterator = iter(iterable)
+        else:
+            if frame.started and not data.skips_without_loading(iterable):
+                self._coordinator.group.report(f"loading and discarding the {frame.started} items that were consumed")
+            iterator = data.start_at(iterable, frame.started)
+        if innermost:
+            self._finish_resume(loop)
+        return iterator, data.length(iterable)
+
+    def _next(self, loop: _Loop, iterator: Iterator[Any], *, check: bool) -> Any:
+        """Return the next item. With ``check``, warn if a stream draws from a generator that training also uses."""
+        iterable = loop.iterable
+        loads_elsewhere = isinstance(iterable, DataLoader) and iterable.num_workers
+        if not check or loads_elsewhere or data.is_indexed(iterable) or data.saves_position(iterable):
+            return next(iterator, _END)
+        before = random_state.capture(None)
+        item = next(iterator, _END)
+        if random_state.capture(None) != before:
+            self._warn(
+                loop,
+                "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
+                "to state.loop() unwrapped, and give a stream its own generator or a state_dict()",
+            )
+        return item
+
+    def _resume_iteration(self, depth: int) -> None:
+        """Prepare to repeat the code of an outer iteration that precedes the saved inner loop."""
+        self._restore_items()
+        self._items.values.update(self._values["scalars"][depth])
+        self._restore_random(self._target.frames[depth].at_iteration)
+
+    def _finish_resume(self, loop: _Loop) -> None:
+        saved, group = self._saved, self._coordinator.group
+        assert saved is not None
+        self._restore_items(skip=loop.iterable)
+        self._restore_random(self._target.random)
+        self._saved = None
+        saved.close()
+        if saved.resized:
+            before, after = self._target.frames[-1].samples_per_step, loop.frame.samples_per_step
+            batch = f", and the global batch size from {before} to {after}" if before and after else ""
+            group.report(f"the world size changed from {saved.world_size} to {group.size}{batch}")
+            if self._on_resize is not None:
+                self._on_resize(saved.world_size, group.size)
+
+    def _restore_items(self, *, skip: object = None) -> None:
+        assert self._saved is not None
+        description = self._saved.description
+        coded = {name: item for name, item in description.items.items() if name != LOOPS}
+        self._items.restore(coded, description.tensors, self._saved, skip=skip)
+
+    def _restore_random(self, state: RandomState | None) -> None:
+        # A new rank keeps its own generators. Otherwise it would draw the same numbers as an existing rank.
+        if state is not None and self._saved is not None and not self._saved.rank_is_new:
+            random_state.restore(state, self._device)
+
+    def _locate(self) -> tuple[bytes, Any]:
+        position = Position([loop.frame for loop in self._open], random_state.capture(self._device))
+        innermost = self._open[-1].iterable
+        values = {
+            "scalars": [loop.scalars for loop in self._open],
+            "iterable": innermost.state_dict() if data.saves_position(innermost) else None,
+        }
+        return msgpack_codec.encode(position), values
+
+    def _warn(self, loop: _Loop, reason: str) -> None:
+        if reason and reason not in self._warnings:
+            self._warnings.add(reason)
+            name = type(loop.iterable).__name__
+            self._coordinator.group.report(f"warning: a loop over a {name} may not resume exactly: {reason}")

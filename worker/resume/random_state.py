@@ -1,0 +1,53 @@
+"""The states of the global random number generators."""
+
+from __future__ import annotations
+
+import array
+import random
+
+import msgspec
+import numpy as np
+import torch
+
+
+class RandomState(msgspec.Struct, frozen=True, array_like=True):
+    """The states of the generators of Python, NumPy, torch and the rank's accelerator."""
+
+    python: tuple[int, bytes, float | None]
+    numpy: tuple[bytes, int, int, float]
+    cpu: bytes
+    accelerator: bytes = b""
+
+
+def capture(device: torch.device | None) -> RandomState:
+    """Return the current states. ``device`` is the accelerator that the rank uses, if any."""
+    version, words, gauss = random.getstate()
+    _, keys, position, has_gauss, cached = np.random.get_state()  # noqa: NPY002
+    accelerator = torch.get_device_module(device).get_rng_state(device) if device is not None else None
+    return RandomState(
+        (version, array.array("I", words).tobytes(), gauss),
+        (np.asarray(keys).tobytes(), int(position), int(has_gauss), float(cached)),
+        to_bytes(torch.get_rng_state()),
+        to_bytes(accelerator) if accelerator is not None else b"",
+    )
+
+
+def restore(state: RandomState, device: torch.device | None) -> None:
+    """Set the generators to the states that :func:`capture` returned."""
+    version, words, gauss = state.python
+    random.setstate((version, tuple(array.array("I", words)), gauss))
+    keys, position, has_gauss, cached = state.numpy
+    np.random.set_state(("MT19937", np.frombuffer(keys, np.uint32), position, has_gauss, cached))  # noqa: NPY002
+    torch.set_rng_state(from_bytes(state.cpu))
+    if state.accelerator and device is not None:
+        torch.get_device_module(device).set_rng_state(from_bytes(state.accelerator), device)
+
+
+def to_bytes(state: torch.Tensor) -> bytes:
+    """Convert the state of a torch generator to bytes."""
+    return state.numpy().tobytes()
+
+
+def from_bytes(state: bytes) -> torch.Tensor:
+    """Convert bytes to the state of a torch generator."""
+    return torch.frombuffer(bytearray(state), dtype=torch.uint8)

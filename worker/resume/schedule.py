@@ -1,0 +1,72 @@
+"""Decides when the ranks coordinate, take a snapshot and write a checkpoint. Pure.
+
+The ranks do not communicate after every step. They meet at agreed steps, reduce their measurements to the maximum, and
+each calls :func:`plan` with the same arguments.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+SNAPSHOT_SHARE = 0.015
+"""The share of the training time that snapshots may take. Digests and meetings have the rest of the 3 % budget."""
+_MEETING_SECONDS = 0.5  # Bounds the time until the ranks notice a request to stop.
+_MAX_STEPS_BETWEEN_MEETINGS = 200
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Intervals:
+    """The user's settings. Zero means that a setting is not given."""
+
+    snapshot_steps: int = 0
+    checkpoint_steps: int = 0
+    checkpoint_seconds: float = 0.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Measurements:
+    """What one rank brings to a meeting, or the maximum over all ranks. Flags are 0 or 1, and times are in seconds."""
+
+    step: float
+    negated_step: float  # Its maximum is the smallest step of any rank.
+    last_of_loop: float
+    stop_requested: float
+    writing: float  # A checkpoint is being written.
+    step_seconds: float
+    snapshot_seconds: float  # What a snapshot costs; 0 before the first one.
+    since_snapshot: float
+    since_checkpoint: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Plan:
+    """What all ranks do at a meeting."""
+
+    snapshot: bool
+    checkpoint: bool
+    stop: bool
+    next_meeting: int  # A step.
+
+
+def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int) -> Plan:
+    """Return the plan for a meeting. The keyword arguments are the steps of the latest snapshot and checkpoint."""
+    step = int(measured.step)
+    if measured.last_of_loop:
+        return Plan(snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1)
+    checkpoint = _passed_multiple(step, checkpoint_step, intervals.checkpoint_steps) or (
+        0 < intervals.checkpoint_seconds <= measured.since_checkpoint and not measured.writing
+    )
+    if intervals.snapshot_steps:
+        snapshot = _passed_multiple(step, snapshot_step, intervals.snapshot_steps) or not measured.snapshot_seconds
+    else:
+        snapshot = measured.since_snapshot * SNAPSHOT_SHARE >= measured.snapshot_seconds
+    gap = min(max(1, int(_MEETING_SECONDS / max(measured.step_seconds, 1e-9))), _MAX_STEPS_BETWEEN_MEETINGS)
+    for interval in (intervals.snapshot_steps, intervals.checkpoint_steps):
+        if interval:
+            gap = min(gap, interval - step % interval)
+    stop = bool(measured.stop_requested)
+    return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap)
+
+
+def _passed_multiple(step: int, previous: int, interval: int) -> bool:
+    return interval > 0 and step // interval > previous // interval
