@@ -50,7 +50,8 @@ else echo "No Python from 3.11 to 3.14 among: $(PYTHON). Another place: make set
 exit 1
 endef
 
-demo: $(READY)  ## Run the demo
+demo: $(READY)  ## Kill a process in restart mode and in ring mode
+	$(BIN)/python examples/demo_restart.py
 	$(BIN)/python examples/demo.py
 
 # Not `python -m pytest`: it puts this folder on sys.path, where services/ and worker/ would import under a second name.

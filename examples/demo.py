@@ -297,7 +297,7 @@ def narrate(story: dict[str, Any]) -> None:
 def play(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]) -> dict[str, Any]:
     """Run both trainings; returns the story."""
     began = time.monotonic()
-    show(f"training with {WORKERS} workers; one of them will be killed")
+    show(f"Ring mode: training with {WORKERS} workers, one of which will be killed.")
     for attempt in range(1, TRIES + 1):
         kill, result = train(stage, epochs, victim, show)
         assert kill is not None

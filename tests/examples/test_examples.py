@@ -88,3 +88,11 @@ def test_the_demo_tells_its_story_to_the_end(tmp_path: Path) -> None:
         shared.rmdir()
     left = [file for file in tmp_path.iterdir() if not file.name.startswith("torchinductor_")]  # a habit of torch
     assert not left, "the demo left something behind"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("script", ["level1_unchanged", "level2_state", "level3_ring"])
+def test_example_of_each_level_learns(place: Place, script: str) -> None:
+    run = place.call("run", "--nproc-per-node", "2", str(EXAMPLES / f"{script}.py"), within=500.0)
+    assert float(re.findall(r"loss (\d+\.\d+)", run.shown)[-1]) < 1.0

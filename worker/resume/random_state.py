@@ -22,7 +22,7 @@ class RandomState(msgspec.Struct, frozen=True, array_like=True):
 def capture(device: torch.device | None) -> RandomState:
     """Return the current states. ``device`` is the accelerator that the rank uses, if any."""
     version, words, gauss = random.getstate()
-    _, keys, position, has_gauss, cached = np.random.get_state()  # noqa: NPY002
+    _, keys, position, has_gauss, cached = np.random.get_state()
     accelerator = torch.get_device_module(device).get_rng_state(device) if device is not None else None
     return RandomState(
         (version, array.array("I", words).tobytes(), gauss),
@@ -37,7 +37,7 @@ def restore(state: RandomState, device: torch.device | None) -> None:
     version, words, gauss = state.python
     random.setstate((version, tuple(array.array("I", words)), gauss))
     keys, position, has_gauss, cached = state.numpy
-    np.random.set_state(("MT19937", np.frombuffer(keys, np.uint32), position, has_gauss, cached))  # noqa: NPY002
+    np.random.set_state(("MT19937", np.frombuffer(keys, np.uint32), position, has_gauss, cached))
     torch.set_rng_state(from_bytes(state.cpu))
     if state.accelerator and device is not None:
         torch.get_device_module(device).set_rng_state(from_bytes(state.accelerator), device)

@@ -149,7 +149,8 @@ for epoch in state.loop(range(int(option("EPOCHS", "3")))):
         with open(f"steps-{rank}.jsonl", "a") as steps:
             record = {"step": state.step, "epoch": epoch, "size": dist.get_world_size(), "samples": indices.tolist()}
             print(json.dumps(record), file=steps)
-        time.sleep(float(option("STEP_SECONDS", "0")))
+        if option("SLOW_UNTIL_SIZE") not in (None, str(dist.get_world_size())):
+            time.sleep(0.5)  # Leaves the test minutes in which to change the job.
         inject_faults(state.step)
     scheduler.step()
     history.append(loss.item())

@@ -1,0 +1,94 @@
+"""The pure decisions of `reknit.State`."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+
+from reknit.worker.resume.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
+from reknit.worker.resume.snapshot_format import Copy, Part, choose, complete_snapshots, place_shared
+from reknit.worker.resume.verification import Comparison, verdict
+
+MEASURED = Measurements(
+    step=7,
+    negated_step=-7,
+    last_of_loop=0,
+    stop_requested=0,
+    writing=0,
+    step_seconds=0.01,
+    snapshot_seconds=1.0,
+    since_snapshot=5.0,
+    since_checkpoint=5.0,
+)
+
+
+def planned(intervals: Intervals, **changes: float):
+    return plan(intervals, dataclasses.replace(MEASURED, **changes), snapshot_step=4, checkpoint_step=0)
+
+
+def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
+    assert not planned(Intervals(), since_snapshot=0.99 / SNAPSHOT_SHARE).snapshot
+    assert planned(Intervals(), since_snapshot=1.01 / SNAPSHOT_SHARE).snapshot
+    assert planned(Intervals(), snapshot_seconds=0).snapshot
+
+
+def test_ranks_meet_at_multiples_of_the_intervals() -> None:
+    assert planned(Intervals()).next_meeting == 57
+    assert planned(Intervals(snapshot_steps=4)).next_meeting == 8
+    assert planned(Intervals(checkpoint_steps=10)).next_meeting == 10
+    assert not planned(Intervals(snapshot_steps=4)).snapshot
+    assert planned(Intervals(snapshot_steps=4), step=9).snapshot
+
+
+def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
+    stop = planned(Intervals(), stop_requested=1)
+    assert (stop.snapshot, stop.checkpoint, stop.stop) == (True, True, True)
+    postponed = planned(Intervals(), stop_requested=1, last_of_loop=1)
+    assert (postponed.snapshot, postponed.stop, postponed.next_meeting) == (False, False, 8)
+
+
+def test_replicated_tensors_are_stored_once_and_spread_over_the_ranks() -> None:
+    shared = [(f"weight{index}", index, 128) for index in range(6)]
+    places, sizes = place_shared([[*shared, ("own", 100 + rank, 64)] for rank in range(3)])
+    assert sizes == [2 * 128 + 64] * 3
+    assert len(set(places.values())) == 9
+    assert [places["own", 100 + rank, 64][0] for rank in range(3)] == [0, 1, 2]
+
+
+def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[Copy]:
+    parts = [
+        Part(step=step, rank=rank, world_size=2, snapshot=(1, number), previous=(1, number - 1), **fields)
+        for rank in ranks
+    ]
+    return [Copy(part=part, name="", node="", address="", last_step=step, digests=digests or {}) for part in parts]
+
+
+@pytest.mark.parametrize(
+    ("latest", "fixed_interval", "world_size", "expected"),
+    [
+        (copies(2, 20, digests={21: 0}), False, 2, 2),
+        (copies(2, 20, ranks=[1], digests={21: 0}), False, 2, 1),  # Rank 0 died while it wrote.
+        (copies(2, 20, seconds_since_previous=1.0), False, 2, 1),  # Nothing could be verified otherwise.
+        (copies(2, 20, seconds_since_previous=60.0), False, 2, 2),
+        (copies(2, 20), True, 2, 2),
+        (copies(2, 11), True, 2, 1),
+        (copies(2, 11, planned=True), True, 2, 2),
+        (copies(2, 11), True, 3, 2),
+        (copies(2, 20, loop_ended=True), True, 2, 1),
+    ],
+)
+def test_choice_of_snapshot(latest: list[Copy], fixed_interval: bool, world_size: int, expected: int) -> None:
+    complete = complete_snapshots([*copies(1, 10), *latest])
+    assert choose(complete, world_size, fixed_interval=fixed_interval) == (1, expected)
+
+
+def test_verdict_claims_only_what_was_compared() -> None:
+    def message(*comparisons: Comparison) -> str:
+        return verdict(comparisons, deterministic_kernels=False, ordered_reduction=True)
+
+    assert "not compared" in message(Comparison({5: 1}))
+    assert "2 repeated steps (up to step 6) on 1 of 2 ranks" in message(Comparison({}, [5, 6]), Comparison({}))
+    differs = message(Comparison({}, [5], [7]), Comparison({}, [], [6]))
+    assert "after step 6, the weights of rank 1" in differs
+    assert "nondeterministic kernels" in differs
