@@ -53,15 +53,16 @@ def serve(connection: socket.socket, hold: Callable[[str, int], None], borrow: C
     while True:
         request = peer_connection.receive(connection)
         size = request["size"]
-        with open(os.memfd_create("reknit-replica") if "put" in request else borrow(request["get"]), "r+b") as file:
+        descriptor = os.memfd_create("reknit-replica") if "put" in request else borrow(request["get"])
+        with os.fdopen(descriptor, "r+b"):  # Closes the descriptor.
             for at in range(0, size, len(buffer)):
                 piece = buffer[: size - at]
                 if "put" in request:
                     peer_connection.receive_into(connection, piece)
-                    os.pwrite(file.fileno(), piece, at)
+                    os.pwrite(descriptor, piece, at)
                 else:
-                    os.preadv(file.fileno(), [piece], request["offset"] + at)
+                    os.preadv(descriptor, [piece], request["offset"] + at)
                     peer_connection.send_bytes(connection, piece)
             if "put" in request:
-                hold(request["put"], os.dup(file.fileno()))
+                hold(request["put"], os.dup(descriptor))
                 peer_connection.send(connection, {})

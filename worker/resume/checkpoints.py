@@ -178,6 +178,9 @@ class Checkpoints:
         outcomes = self._group.all_gather(
             (pending.files, pending.finite, pending.error), tuple[list[StoredFile], bool, str]
         )
+        if os.environ["LOCAL_RANK"] == "0":  # On each node, in case the directory is not shared.
+            with suppress(OSError, ReknitError):
+                self._remove_uncommitted(pending.part.step)
         if self._group.rank != 0:
             return
         error = next((error for *_, error in outcomes if error), "")
@@ -193,8 +196,6 @@ class Checkpoints:
             self._group.report(f"warning: failed to write the checkpoint of step {pending.part.step}: {error}")
             failed = CheckpointFailed(checkpoint=pending.checkpoint, reason=error, step=pending.part.step)
             channel.send(self._agent, channel.CheckpointEnded(failed))
-        with suppress(OSError, ReknitError):
-            self._remove_uncommitted(pending.part.step)
 
     def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
         context, (index, *chunks) = self._context, files
@@ -228,11 +229,11 @@ class Checkpoints:
         )
         channel.send(self._agent, channel.CheckpointEnded(committed))
 
-    def _remove_uncommitted(self, up_to_step: int) -> None:
+    def _remove_uncommitted(self, before_step: int) -> None:
         """Remove what failed or interrupted checkpoints of this run left behind."""
         for path in (folder_at(self._context.checkpoint_dir) / self._context.job).iterdir():
             step, checkpoint = parse_directory(path.name) or (0, "")
-            if run_of(checkpoint) == self._context.run and step <= up_to_step and not (path / MANIFEST).exists():
+            if run_of(checkpoint) == self._context.run and step < before_step and not (path / MANIFEST).exists():
                 tidy(path, frozenset())
                 remove_directory(path)
 

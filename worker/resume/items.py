@@ -93,7 +93,7 @@ class Items:
         for parameter in self.parameters():
             if parameter.device.type not in ("cpu", "meta"):
                 return parameter.device
-        return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+        return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else None
 
     def weights_digest(self) -> int | None:
         """Return a digest of this rank's parameters, or ``None`` if there are none."""
@@ -112,7 +112,7 @@ class Items:
         capture = _Capture(self._sharded_tensors)
         for name, item in {**self.values, **extra}.items():
             try:
-                capture.add(name, item, is_declared_object=self._declared.get(name) is item)
+                capture.add(name, item, is_declared_object=name in self._declared and self._declared[name] is item)
             except StateError as error:
                 raise StateError(f"State cannot save {name}: {error}", hint=_HINT) from None
         return capture.finish(self.parameters())
@@ -264,7 +264,7 @@ def _read_dtensor(entry: StoredTensor, template: Any, reader: TensorReader) -> t
     """Assemble this rank's shard from the stored shards that overlap it."""
     if template is None:
         raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
-    tensor = torch.distributed.tensor.empty(  # type: ignore[attr-defined]
+    tensor = torch.distributed.tensor.empty(
         entry.global_shape,
         dtype=dtype_named(entry.dtype),
         device_mesh=template.device_mesh,
@@ -318,7 +318,8 @@ def _load_module_extras(module: nn.Module, extras: dict[str, Any]) -> None:
         parameter.requires_grad_(name not in frozen)
         grad = extras["grad"].get(name)
         if name in extras["sparse_grad"]:
-            grad = torch.sparse_coo_tensor(*extras["sparse_grad"][name], parameter.shape, check_invariants=True)
+            indices, values = extras["sparse_grad"][name]
+            grad = torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=True)
         elif grad is not None and not is_dtensor(grad) and not parameter.is_contiguous():
             grad = torch.empty_like(parameter, dtype=grad.dtype).copy_(grad)  # Autograd expects the same strides.
         parameter.grad = grad

@@ -49,7 +49,7 @@ def install(name: str, model: DistributedDataParallel) -> None:
         raise UsageError(f"{name} already has a communication hook", hint=_OPT_OUT) from error
 
 
-def ordered_all_reduce(pipeline: _Pipeline, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+def ordered_all_reduce(pipeline: _Pipeline, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
     """Start to average a bucket, and advance the previous one. Both overlap with the rest of the backward pass.
 
     All collectives are issued from this function and never from a callback, so their order is the same on all ranks.

@@ -40,7 +40,7 @@ class Augmented(Dataset):
         return len(self.x)
 
     def __getitem__(self, index):
-        with open(f"loaded-{rank}", "a") as loaded:
+        with Path(f"loaded-{rank}").open("a") as loaded:
             print(index, file=loaded)
         noise = torch.randn(16) + random.random() + np.random.rand() if self.noise else 0
         return index, self.x[index] + 0.1 * noise, self.y[index]
@@ -146,7 +146,7 @@ for epoch in state.loop(range(int(option("EPOCHS", "3")))):
         if kind == "ema" and state.step % 5 == 0 and rank == 0:
             ema.update_parameters(model.module)
         state.loss_sum += loss.item()  # Differs between ranks.
-        with open(f"steps-{rank}.jsonl", "a") as steps:
+        with Path(f"steps-{rank}.jsonl").open("a") as steps:
             record = {"step": state.step, "epoch": epoch, "size": dist.get_world_size(), "samples": indices.tolist()}
             print(json.dumps(record), file=steps)
         if option("SLOW_UNTIL_SIZE") not in (None, str(dist.get_world_size())):
