@@ -26,6 +26,8 @@ WARM = (
     "reknit",
     "reknit.core.bus.bus_thread",
     "reknit.worker.frameworks.substitution",
+    "reknit.worker.resume.loops",
+    "reknit.worker.resume.state",
     "reknit.worker.session.ring_api",
     "reknit.worker.session.process_main",
 )
