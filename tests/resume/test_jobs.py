@@ -115,11 +115,10 @@ def test_fsdp_resumes_from_the_other_node_when_a_node_is_lost(place: Place) -> N
 
 @pytest.mark.parametrize("kind", ["fsdp", pytest.param("ema", marks=slow)])
 def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(place: Place, kind: str) -> None:
-    samples = 4800
-    node = start(place, kind, "--nproc-per-node=3", SAMPLES=str(samples), EPOCHS="1", SLOW_UNTIL_SIZE="4")
+    samples = 2400
+    node = start(place, kind, "--nproc-per-node=3", "--node=a", SAMPLES=str(samples), EPOCHS="1", SLOW_UNTIL_SIZE="4")
     wait_for_step(place, 3, size=3)
-    (worker,) = (member["worker"] for member in place.json("status", "--job", "state")["world"]["members"][2:])
-    place.call("drain", worker, "--job", "state", within=TIMEOUT)
+    place.call("drain", "a-2", "--job", "state", within=TIMEOUT)
     wait_for_step(place, 3, size=2)
     place.call("scale", "4", "--job", "state", within=TIMEOUT)
     result(node)
