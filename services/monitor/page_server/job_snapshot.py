@@ -35,7 +35,7 @@ def snapshot(view: View, now: float | None) -> Plain:
     progress = told["progress"]
     return _there(
         {
-            **{name: told[name] for name in ("job", "run", "script", "restart", "reason", "root_worker", "state_hash")},
+            **{name: told[name] for name in ("job", "run", "script", "mode", "reason", "root_worker", "state_hash")},
             "state": state_of(status, live=now is not None),
             "began": view.history.began,
             "trains": view.history.trains,
