@@ -20,6 +20,7 @@ from typing import NoReturn
 
 from reknit.core import process_title
 from reknit.core.events import RankError
+from reknit.core.non_utf8_text import for_os
 from reknit.core.prctl import die_with_parent
 from reknit.core.settings.child_process_env import RANK, WORKER, WorkerContext, from_env
 from reknit.worker.process import mode, packages_to_preload, script_runner
@@ -64,7 +65,7 @@ def main(
     )
     for descriptor in descriptors:
         os.close(descriptor)
-    os.environ.update(start.environment)
+    os.environ.update({name: for_os(value) for name, value in start.environment.items()})
     args = [argument.replace("${local_rank}", str(start.local_rank)) for argument in order.args]
     python_args = ["-u", *(["-m"] if order.module else []), order.script, *args]
     if no_python:
@@ -90,7 +91,8 @@ class _Rank:
         self._pipes = stdout, stderr
         self._pid = os.getpid()
         self._is_ring_worker = False
-        record = functools.partial(packages_to_preload.keep, Path(start.imports_file)) if start.imports_file else None
+        imports_file = for_os(start.imports_file)
+        record = functools.partial(packages_to_preload.keep, Path(imports_file)) if imports_file else None
         self._reporter = ProgressReporter(agent, start.stall_after, record)
 
     def run(self, context: WorkerContext, args: list[str]) -> NoReturn:

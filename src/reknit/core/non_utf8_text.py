@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import os
 from typing import Any, TextIO, TypeVar
 
 import msgspec
@@ -28,6 +29,19 @@ def _as_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
 
 
 codecs.register_error(BYTES, _as_bytes)
+
+
+def for_os(text: str) -> str:
+    """Return a file name or an environment value from a message in a form that this process's locale can encode.
+
+    In an ASCII locale, Python represents each non-ASCII byte as a surrogate. If those bytes are valid UTF-8, decoding a
+    message turns them into characters that the locale cannot encode. This function restores the surrogates.
+    """
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError:
+        return os.fsdecode(text.encode("utf-8", BYTES))
+    return text
 
 
 def to_json(value: msgspec.Struct, *, indent: int | None = None) -> bytes:
