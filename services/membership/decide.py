@@ -129,7 +129,9 @@ def _conclude_restart_mode(view: View, now: float) -> Decision[View]:
     record = view.record
     assert record.spec is not None
     enough_nodes = len(restart_mode.available_nodes(record, view.sight, now)) >= record.spec.min_nodes
-    ready_since = _since(view.sight.ready_since, enough_nodes, now)
+    # The wait for further nodes starts after the previous attempt, however long a spare has been ready.
+    running = record.attempts.latest is not None and bool(record.attempts.latest.running)
+    ready_since = _since(view.sight.ready_since, enough_nodes and not running, now)
     view = dataclasses.replace(view, sight=dataclasses.replace(view.sight, ready_since=ready_since))
     outs = _node_outs(view, now)
     if (targets := propose_targets(view)) is not None:

@@ -51,6 +51,8 @@ NODE_TIMEOUT = 10.0
 """Seconds without heartbeats after which a node is lost, although the other ranks have not failed."""
 NODE_TIMEOUT_WHILE_STOPPING = 2.0
 """The same while the ranks are being stopped. A wrong verdict then costs no additional restart."""
+RETURN_TIMEOUT = 30.0
+"""Seconds for which a restart waits for a live node of the previous attempt to fork its new processes."""
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 _EXTERNAL_SIGNALS = frozenset({-signal.SIGHUP, -signal.SIGINT, -signal.SIGKILL, -signal.SIGTERM})
 
@@ -328,10 +330,16 @@ def _start(view: View, now: float) -> WorldChanged | None:
         return _announce_waiting(view, now)
     # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that are known.
     awaited = _max_nodes(record)
+    waited = now - sight.ready_since if sight.ready_since is not None else 0.0
     if previous is not None:
-        awaited = min(awaited, len(_live_nodes(record, sight, now) - kept_out(record, sight, now).keys()))
-    last_call_over = sight.ready_since is not None and now - sight.ready_since >= record.spec.last_call
-    if len(nodes) < awaited and not last_call_over:
+        usable = _live_nodes(record, sight, now) - kept_out(record, sight, now).keys()
+        awaited = min(awaited, len(usable))
+        # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt started without
+        # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
+        returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
+        if returning - {report.node for report in ready} and waited < RETURN_TIMEOUT:
+            return None
+    if len(nodes) < awaited and waited < record.spec.last_call:
         return None
     members = tuple(member for report in nodes for member in report.members)
     size = f"{counted(len(members), 'rank')} on {counted(len(nodes), 'node')}"

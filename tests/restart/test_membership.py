@@ -28,6 +28,7 @@ from reknit.core.events import (
 )
 from reknit.core.run.hangs import find_hang
 from reknit.services.membership.decide import decide
+from reknit.services.membership.restart_mode import RETURN_TIMEOUT
 from reknit.services.membership.state.view import View
 from support.services.desk import Desk
 
@@ -141,6 +142,28 @@ def test_elastic_job_shrinks_without_waiting_and_grows_without_counting_a_restar
     cluster.stop_others(0)
     cluster.ready("a")
     assert (cluster.layout, cluster.attempts[-1].restarts) == ("aacc", 1)
+
+
+def test_restart_waits_for_the_nodes_of_the_previous_attempt_after_the_last_call() -> None:
+    cluster = Cluster("a", max_nodes=2, last_call=0)
+    cluster.join("b")
+    cluster.stop_others()
+    cluster.wait(5)
+    assert len(cluster.attempts) == 1
+    cluster.ready("a")
+    assert (cluster.layout, len(cluster.attempts)) == ("aabb", 2)
+
+
+def test_spare_replaces_a_live_node_only_if_the_node_does_not_become_ready() -> None:
+    cluster = Cluster("a")
+    cluster.join("b")
+    cluster.wait(2 * RETURN_TIMEOUT)
+    cluster.fail(0, -9, None)
+    assert (cluster.layout, len(cluster.attempts)) == ("aa", 2)
+    cluster.exit(0, -9)
+    cluster.stop_others(0)
+    cluster.wait(RETURN_TIMEOUT + 1)
+    assert (cluster.layout, len(cluster.attempts)) == ("bb", 3)
 
 
 def test_spare_node_causes_no_restart_and_replaces_a_drained_node() -> None:
