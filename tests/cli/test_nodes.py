@@ -30,9 +30,9 @@ def test_an_agent_that_is_stopped_or_killed_is_not_called_up(place: Place) -> No
     script = str(place.script("s.py", GATED))
     common = ("run", "--job", "j", "--nnodes", "1:2")
     first = place.start(*common, "--node", "a", script, "gate")
-    first.until("[a-0] up")
+    until(lambda: "up" in first.out, "node a runs the script", 60.0)
     second = place.start(*common, "--node", "b", script, "gate")
-    second.until("[b-0] up")
+    until(lambda: "up" in second.out, "node b runs the script", 60.0)
     until(lambda: row(place, "b")["state"] == "up", "both are up")
     told = place.json("events", "--job", "j", "--area", "node")
     agents = {e["event"]["node"]: e["event"]["pid"] for e in told if e["event"]["kind"] == "node.joined"}

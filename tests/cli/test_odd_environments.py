@@ -52,8 +52,8 @@ def test_odd_names_travel_and_a_long_tmpdir_is_no_matter(odd: Place) -> None:
             env=odd.env | ASCII | {"TMPDIR": str(long)},
             code=1,
         )
-        assert "[n-0] shared [1, 2]" in run.out, run.shown
-        assert "[n-0] args caf\udce9|ü|| $HOME" in run.out
+        assert "shared [1, 2]" in run.out, run.shown
+        assert "args caf\udce9|ü|| $HOME" in run.out
         assert not [*long.glob("pymp-*"), *long.glob("reknit-*")]
         last = "\n".join(run.err[-12:])
         assert "FileNotFoundError" in last
@@ -67,7 +67,7 @@ def test_odd_names_travel_and_a_long_tmpdir_is_no_matter(odd: Place) -> None:
             if row["event"]["kind"] in {"worker.failed", "worker.exited"} and "error" in row["event"]
         ]
         assert failures
-        assert all("FileNotFoundError" in error for error in failures)
+        assert all("FileNotFoundError" in str(error) for error in failures)
         submitted = odd.json("events", "--job", "j")[0]["event"]
         assert (submitted["args"], submitted["script"]) == (["caf\udce9", "ü", "", " $HOME"], str(script))
         assert odd.json("status")["state"] == "failed"
@@ -79,7 +79,7 @@ def test_more_arguments_than_one_variable_holds(place: Place) -> None:
     script = place.script("s.py", "import sys\nprint('sum', sum(map(int, sys.argv[1:])))\n")
     numbers = [str(n) for n in range(100_000, 130_000)]
     run = place.call("run", "--node", "n", str(script), *numbers)
-    assert f"[n-0] sum {sum(map(int, numbers))}" in run.out
+    assert f"sum {sum(map(int, numbers))}" in run.out
     place.nothing_left()
 
 

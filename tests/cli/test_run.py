@@ -26,6 +26,12 @@ while not gate.exists():
     time.sleep(0.02)
 print("done", flush=True)
 """
+# The same for `--ring`, where a script fails unless it joins the ring or leases a shard before it exits.
+GATED_RING = f"""{GATED}
+import reknit
+for _ in reknit.lease("work", [0]):
+    pass
+"""
 STUBBORN = """
 import signal, subprocess, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -43,10 +49,10 @@ def scripts_need_no_torch(place: Place) -> None:
 def test_a_run_from_begin_to_end_and_what_can_be_read_after_it(place: Place) -> None:
     script = place.script("hello.py", "import sys\nprint(sys.argv[1:])\nprint('to stderr', file=sys.stderr)\n")
     run = place.call("run", "--job", "hello", "--node", "n", str(script), "--nodes", "3", "--", "--x", "-v")
-    assert "[n-0] ['--nodes', '3', '--', '--x', '-v']" in run.out
+    assert run.out == ["['--nodes', '3', '--', '--x', '-v']"]
     assert any("to stderr" in line for line in run.err)
-    assert "reknit: completed: hello: the script ended, but no step was trained in the ring" in run.err
-    assert any("each worker ran the whole script by itself" in line for line in run.err)
+    assert any(line.startswith("reknit: restart mode: ") for line in run.err)
+    assert run.err[-1].startswith("reknit: completed: hello (")
     place.nothing_left()
 
     folder = place.home / "jobs" / "hello"
@@ -58,6 +64,15 @@ def test_a_run_from_begin_to_end_and_what_can_be_read_after_it(place: Place) -> 
     kinds = [row["event"]["kind"] for row in place.json("events", "--job", "hello")]
     assert kinds[0] == "job.submitted"
     assert "job.finished" in kinds
+    place.nothing_left()
+
+
+def test_ring_run_reports_that_no_step_was_trained(place: Place) -> None:
+    script = place.script("hello.py", "import reknit\nwith reknit.join():\n    print('joined')\n")
+    run = place.call("run", "--job", "hello", "--node", "n", str(script))
+    assert "[n-0] joined" in run.out
+    assert "reknit: completed: hello: the script ended, but no step was trained in the ring" in run.err
+    assert any("each worker ran the whole script by itself" in line for line in run.err)
     assert place.json("ledger", "verify", "--job", "hello")["ok"]
     assert "no step was committed, there is nothing to prove" in place.call("ledger", "verify", "--job", "hello").shown
     place.nothing_left()
@@ -65,7 +80,7 @@ def test_a_run_from_begin_to_end_and_what_can_be_read_after_it(place: Place) -> 
 
 def test_a_script_that_fails_is_not_tried_again_and_its_traceback_comes_first(place: Place) -> None:
     script = place.script("boom.py", "import time\ntime.sleep(0.1)\nraise ValueError('boom')\n")
-    run = place.call("run", "--node", "n", "--nproc-per-node", "2", str(script), code=1)
+    run = place.call("run", "--ring", "--node", "n", "--nproc-per-node", "2", str(script), code=1)
     end = run.err[next(i for i, line in enumerate(run.err) if "root cause" in line) :]
     assert end[0].startswith("reknit: root cause: worker n-")
     assert "ValueError: boom" in end[0]
@@ -123,8 +138,8 @@ def test_sigterm_while_it_begins(place: Place) -> None:
 
 
 def test_kill_9_leaves_nothing_and_the_same_command_goes_on(place: Place) -> None:
-    script = str(place.script("s.py", GATED))
-    run = place.start("run", "--job", "j", script, "gate")
+    script = str(place.script("s.py", GATED_RING))
+    run = place.start("run", "--ring", "--job", "j", script, "gate")
     run.until("up")
     run.signal(signal.SIGKILL)
     run.wait()
@@ -132,10 +147,10 @@ def test_kill_9_leaves_nothing_and_the_same_command_goes_on(place: Place) -> Non
     assert place.json("status")["state"] == "interrupted"
     submitted = place.json("events", "--area", "job")[0]["event"]["run"]
 
-    other = place.call("run", "--job", "j", script, "other", code=2)
+    other = place.call("run", "--ring", "--job", "j", script, "other", code=2)
     assert "argument 1 of the script: 'gate' there, 'other' here" in other.shown
     place.open("gate")
-    again = place.call("run", "--job", "j", "--nproc-per-node", "2", script, "gate")
+    again = place.call("run", "--ring", "--job", "j", "--nproc-per-node", "2", script, "gate")
     assert f"going on with its run {submitted}" in again.shown
     assert "with 2 workers, as this command asks" in again.shown
     place.nothing_left()
@@ -165,8 +180,8 @@ def test_stop_ends_an_interrupted_job(place: Place) -> None:
 
 
 def test_a_second_launcher_joins_as_another_node_and_goes_on_when_the_first_leaves(place: Place) -> None:
-    script = str(place.script("s.py", GATED))
-    common = ("run", "--job", "j", "--nnodes", "1:2")
+    script = str(place.script("s.py", GATED_RING))
+    common = ("run", "--ring", "--job", "j", "--nnodes", "1:2")
     first = place.start(*common, "--node", "a", script, "gate")
     first.until("[a-0] up")
     refused = place.call(*common, "--node", "a", script, "gate", code=2)
@@ -215,7 +230,7 @@ def test_broker_services_and_agent_come_back(place: Place) -> None:
     agent = min(place.pids("reknit.worker.agent"))
     os.kill(agent, signal.SIGKILL)
     run.until("agent (pid")
-    until(lambda: sum("] up" in line for line in run.out) == 2, "the new agent starts the worker again")
+    until(lambda: run.out.count("up") == 2, "the new agent starts the worker again")
     place.open("gate")
     assert run.wait() == 0, run.shown
     place.nothing_left()
@@ -225,9 +240,9 @@ def test_broker_services_and_agent_come_back(place: Place) -> None:
 @pytest.mark.timeout(300)
 def test_a_closed_terminal_ends_no_training(place: Place) -> None:
     main, side = os.openpty()
-    script = place.script("s.py", GATED)
+    script = place.script("s.py", GATED_RING)
     process = subprocess.Popen(
-        [*REKNIT, "run", "--job", "j", str(script), "gate"],
+        [*REKNIT, "run", "--ring", "--job", "j", str(script), "gate"],
         stdin=side,
         stdout=side,
         stderr=side,
@@ -278,7 +293,7 @@ def test_two_runs_at_the_same_time_make_one_job(place: Place) -> None:
     script = str(place.script("s.py", GATED))
     both = [place.start("run", "--job", "j", "--nnodes", "2", script, "gate") for _ in range(2)]
     for run in both:
-        run.until("] up")
+        until(lambda run=run: "up" in run.out, "the script runs", 60.0)
     place.open("gate")
     assert [run.wait() for run in both] == [0, 0], "\n\n".join(run.shown for run in both)
     events = place.json("events", "--area", "job,node")
@@ -291,7 +306,7 @@ def test_two_runs_at_the_same_time_make_one_job(place: Place) -> None:
 @pytest.mark.timeout(300)
 def test_nothing_listens_beyond_this_machine(place: Place) -> None:
     run = place.start("run", str(place.script("s.py", GATED)), "gate")
-    run.until("] up")
+    until(lambda: "up" in run.out, "the script runs", 60.0)
     open_at = {
         connection.laddr.ip
         for pid in place.processes()

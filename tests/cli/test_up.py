@@ -118,7 +118,7 @@ def test_down_leaves_processes_alone_that_have_the_same_pid(place: Place) -> Non
 def test_a_service_that_falls_silent_is_started_by_the_run(place: Place) -> None:
     place.call("up")
     run = place.start("run", "--job", "j", str(place.script("s.py", GATED)), "gate")
-    run.until("] up")
+    until(lambda: "up" in run.out, "the script runs", 60.0)
     stopped = place.pids("reknit.services.shards")[0]
     os.kill(stopped, signal.SIGSTOP)
     run.until("the service shards has been silent")
@@ -166,7 +166,7 @@ def test_wrong_credentials_and_wrong_secret_are_refused_at_once(place: Place) ->
     first = place.start(
         "run", "--nats", url, "--job", "j", "--nnodes", "1:2", "--secret-file", str(mine), script, "gate"
     )
-    first.until("] up")
+    until(lambda: "up" in first.out, "the first node runs the script", 60.0)
     other = place.folder / "other"
     other.write_text("another secret\n")
     common = ("run", "--nats", url, "--job", "j", "--nnodes", "1:2", "--node", "b")
@@ -174,7 +174,7 @@ def test_wrong_credentials_and_wrong_secret_are_refused_at_once(place: Place) ->
     assert "this node's secret is not the one of job 'j'" in refused.shown
     assert "--secret-file" in refused.shown
     second = place.start(*common, "--secret-file", str(mine), script, "gate")
-    second.until("] up")
+    until(lambda: "up" in second.out, "the second node runs the script", 60.0)
     place.open("gate")
     assert second.wait() == 0, second.shown
     assert first.wait() == 0, first.shown

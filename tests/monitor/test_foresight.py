@@ -26,7 +26,7 @@ def leak(job: Watched, worker: str, pace: int, seconds: int) -> None:
         ({"foresee": "observe"}, "", "look for what the script keeps from step to step"),
         ({}, "replace", "reknit drain w2-0 --replace"),
         ({"foresee": "act"}, "replace", "another worker takes its place before that"),
-        ({"foresee": "act", "restart": True}, "replace", "reknit drain w2-0 --replace"),
+        ({"foresee": "act", "mode": "restart"}, "replace", "reknit drain w2-0 --replace"),
     ],
 )
 def test_the_alert_names_the_remedy_as_the_job_was_begun(spec: dict[str, Any], remedy: str, said: str) -> None:

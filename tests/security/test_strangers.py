@@ -129,7 +129,9 @@ def test_strangers_are_refused_the_job_does_not_notice_and_no_secret_is_left(
     log = asyncio.run(read_log(Home(place.home).job(JOB).endpoint().url, keys["reader"]))
     kinds = [type(one.event).__name__ for one in log]
     assert "RingBroken" not in kinds
-    assert [one.event.status for one in log if type(one.event).__name__ == "WorldChanged"].count("running") == 1
+    worlds = [one.event for one in log if type(one.event).__name__ == "WorldChanged"]
+    # The processes start as ranks and then form one ring, which never changes.
+    assert [world.mode for world in worlds if world.status == "running"] == ["restart", "ring"]
     processes = place.processes()
     environments = b"".join(Path(f"/proc/{pid}/environ").read_bytes() for pid in processes)
     place.call("stop", "--job", JOB)

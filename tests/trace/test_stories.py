@@ -85,7 +85,7 @@ def test_a_kill_and_a_join_are_one_trace_each(place: Place, traces: Collector) -
         roots.append(root.name)
     # who goes first at the end may still change the world of the others, and then that is told as well
     told_of = [name for name in roots if name != "worker.left"]
-    assert sorted(told_of) == ["checkpoint.asked", "node.started", "worker.died", "worker.started"]
+    assert sorted(told_of) == ["checkpoint.asked", "node.started", "ranks.started", "worker.died", "worker.started"]
 
     # a step: who did what in it, all workers in one trace; the next one was told after the join
     steps = [spans for spans in by_trace(traces) if any(s.name == "step" for s in spans)]

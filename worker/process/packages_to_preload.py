@@ -42,7 +42,7 @@ class Imports(msgspec.Struct, frozen=True):
 
     modules: tuple[str, ...]  # of installed packages, in the order in which their import began
     own: tuple[str, ...]  # packages of the script's own
-    taken: tuple[str, ...]  # packages that have taken something of ours by a library's name, and so are not as they are
+    taken: tuple[str, ...]  # Packages that import or subclass a reknit class or function. They are never preloaded.
     argv: tuple[str, ...]  # sys.argv
     environment: dict[str, str]  # variables that have changed since the start of the process -> digest of the value now
     omitted: str = ""  # Why `modules` ends early, if it does.
@@ -222,7 +222,7 @@ def installed(name: str, module: object) -> bool:
 
 
 def _has_ours(module: ModuleType) -> bool:
-    """True for `from accelerate import Accelerator` in a library, and for a class that is made of that."""
+    """Return whether a library module holds a class or function of reknit, or a subclass of such a class."""
     if module.__name__.startswith(_OURS) or module.__name__ == "reknit":
         return False
     # by its type: `isinstance` asks the value for its class, and tensorboard's flags then read the command line

@@ -38,9 +38,9 @@ def test_a_list_of_hosts_says_who_takes_part_and_the_registry_who_is_there(place
     common = ("run", "--job", "j", "--nnodes", "1:2", "--label", "rack=r1")
     follow = ("--discover", f"file:{hosts}", "--discover-every", "0.1")
     first = place.start(*common, *follow, "--node", "a", script, "gate")
-    first.until("[a-0] up")
+    until(lambda: "up" in first.out, "node a runs the script", 60.0)
     second = place.start(*common, "--node", "b", script, "gate")
-    second.until("[b-1] up")  # as many as the list says
+    until(lambda: second.out.count("up") >= 2, "node b runs as many ranks as the list specifies", 60.0)
     assert "awaited  c (4 workers)" in place.call("status", "--job", "j").out
     assert {n["node"]: n["labels"]["rack"] for n in place.json("nodes", "--job", "j")} == {"a": "r1", "b": "r1"}
 

@@ -45,7 +45,7 @@ def test_only_a_paused_run_waits() -> None:
 
 def test_a_run_without_a_terminal_says_once_that_a_node_is_missing(place: Place) -> None:
     script = str(place.script("waits.py", WAITS))
-    run = place.start("run", "--job", "j", "--node", "n", "--nnodes", "2", "--nproc-per-node", "2", script)
+    run = place.start("run", "--ring", "--job", "j", "--node", "n", "--nnodes", "2", "--nproc-per-node", "2", script)
     run.until("waiting for 1 more node")
     began = time.monotonic()
     # one more worker comes, and with it another world, but what is missing stays the same

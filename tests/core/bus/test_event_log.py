@@ -210,9 +210,11 @@ async def test_reading_leaves_no_consumer(endpoint: Endpoint) -> None:
         await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon())
         for _ in range(5):
             await everything(direct, WORLD)
-        await direct._connection.round_trip(5.0)
-        state = (await direct._call("STREAM.INFO.REKNIT"))["state"]
-        assert state["consumer_count"] == 0
+        # The broker handles API requests concurrently, so this request can overtake the last deletion. The timeout is
+        # far below the 30 seconds after which the broker removes an idle consumer itself.
+        async with asyncio.timeout(5.0):
+            while (await direct._call("STREAM.INFO.REKNIT"))["state"]["consumer_count"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
 
 
 async def test_live_messages_tell_the_sequence_before_on_their_own_subject(endpoint: Endpoint) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
 
 from reknit.core.events import Alert, DrainAsked
+from reknit.services.membership.world import preventive_actions
 from support.membership.town import Town
 
 
@@ -41,7 +43,7 @@ def test_a_worker_is_replaced_once_with_the_reason_on_the_log() -> None:
     assert drains(town) == [("a-0", True)]
 
 
-@pytest.mark.parametrize("spec", [{"foresee": "suggest"}, {"foresee": "observe"}, {"restart": True}])
+@pytest.mark.parametrize("spec", [{"foresee": "suggest"}, {"foresee": "observe"}])
 def test_nothing_is_done_unless_the_job_wants_it(spec: dict[str, Any]) -> None:
     town = job("a-0", "b-0", **spec)
     town.say(leaks("a-0"))
@@ -117,3 +119,11 @@ def test_a_service_that_is_started_anew_does_nothing_twice() -> None:
     fresh = town.replay()
     assert fresh.record.foreseen == {}
     assert fresh.record.replacing == {"a-0": 1}
+
+
+@pytest.mark.parametrize("mode", ["undecided", "restart"])
+def test_no_remedy_is_applied_outside_ring_mode(mode: Any) -> None:
+    record = preventive_actions.note(job("a-0", "b-0").houses[0].view.record, leaks("a-0"))
+    now = record.clock + 1000.0
+    assert preventive_actions.due(record, now) is not None
+    assert preventive_actions.due(dataclasses.replace(record, mode=mode), now) is None

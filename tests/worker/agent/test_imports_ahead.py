@@ -91,8 +91,8 @@ def test_the_next_worker_has_them_loaded(make_agent: Make, tmp_path: Path) -> No
     ("source", "why"),
     [
         ("import threading, time; threading.Thread(target=time.sleep, args=(9,), daemon=True).start()", "threads"),
-        ("import os; home = os.environ.get('SOME_HOME')", "SOME_HOME, which the script sets"),
-        ("import os; home = 'SOME_HOME' in os.environ", "SOME_HOME, which the script sets"),
+        ("import os; home = os.environ.get('SOME_HOME')", "SOME_HOME, which the script or the launcher sets"),
+        ("import os; home = 'SOME_HOME' in os.environ", "SOME_HOME, which the script or the launcher sets"),
         ("import random; x = random.random()", "random numbers"),
         ("try:\n    import utils\nexcept Exception:\n    pass", "utils, which is yours"),
         ("import other", "it imports other"),
@@ -136,17 +136,13 @@ def test_what_a_worker_would_notice_is_left_out(tmp_path: Path, source: str, why
 
 def test_a_package_that_got_something_of_ours_is_not_loaded_ahead(tmp_path: Path) -> None:
     path = package(tmp_path, "library", "class Trainer: pass")
-    package(tmp_path, "builds_on_it", "import library\nclass Better(library.Trainer): pass")
+    package(tmp_path, "builds_on_it", "from reknit.worker.process.failure import Left\nclass Better(Left): pass")
     package(tmp_path, "plain", "import library")
     program = """
         import pathlib, sys
         from reknit.worker.process import packages_to_preload as it
-        from reknit.worker.process.failure import Left
         it.begin()
-        import library
-        library.Trainer = Left
-        it.served()
-        import builds_on_it, plain
+        import library, builds_on_it, plain
         file = pathlib.Path(sys.argv[1])
         it.keep(file)
         found = it.read(file)

@@ -126,7 +126,7 @@ def test_a_module(make_agent: Make, tmp_path: Path) -> None:
         (None, 1, "No such file or directory", "FileNotFoundError"),
         ("raise SystemExit('no data')", 1, "no data", None),
         ("import os\nos._exit(7)", 7, "", None),
-        ("raise KeyboardInterrupt", 1, "KeyboardInterrupt", "KeyboardInterrupt"),
+        ("raise KeyboardInterrupt", 130, "KeyboardInterrupt", "KeyboardInterrupt"),
     ],
     ids=["raises", "syntax", "import", "argparse", "missing", "exit text", "exit", "keyboard"],
 )

@@ -7,7 +7,7 @@ import random
 import torch
 
 from reknit.core.settings.child_process_env import Endpoint, WorkerContext
-from reknit.worker.session.process_main import _take_chance
+from reknit.worker.session.process_main import seed_generators
 
 
 def drawn(run: str, seed: int = -1, first_run: str = "", worker: str = "w") -> tuple[float, float]:
@@ -23,7 +23,7 @@ def drawn(run: str, seed: int = -1, first_run: str = "", worker: str = "w") -> t
     )
     with torch.random.fork_rng():
         before = random.getstate()
-        _take_chance(context)
+        seed_generators(context)
         found = float(torch.rand(())), random.random()
         random.setstate(before)
     return found
