@@ -64,7 +64,7 @@ def test_odd_names_travel_and_a_long_tmpdir_is_no_matter(odd: Place) -> None:
         failures = [
             row["event"]["error"]
             for row in odd.json("events", "--job", "j")
-            if row["event"]["kind"] in {"worker.failed", "worker.exited"} and "error" in row["event"]
+            if row["event"]["kind"] in {"worker.failed", "worker.exited"} and row["event"].get("error")
         ]
         assert failures
         assert all("FileNotFoundError" in str(error) for error in failures)
