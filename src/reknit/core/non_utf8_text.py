@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import codecs
 import json
-import os
+import sys
 from typing import Any, TextIO, TypeVar
 
 import msgspec
@@ -37,10 +37,11 @@ def for_os(text: str) -> str:
     In an ASCII locale, Python represents each non-ASCII byte as a surrogate. If those bytes are valid UTF-8, decoding a
     message turns them into characters that the locale cannot encode. This function restores the surrogates.
     """
+    encoding = sys.getfilesystemencoding()
     try:
-        os.fsencode(text)
+        text.encode(encoding, "surrogateescape")
     except UnicodeEncodeError:
-        return os.fsdecode(text.encode("utf-8", BYTES))
+        return text.encode("utf-8", BYTES).decode(encoding, "surrogateescape")
     return text
 
 
