@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from .view import ALL_LEAVE, JOB_STOPS, View
+from reknit.core.checkpoint.interval import interval_for_overhead
 
-SHORTEST = 10.0
-"""Seconds between two checkpoints whose interval follows from their cost: nobody minds to lose less."""
+from .view import ALL_LEAVE, JOB_STOPS, View
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,17 +38,12 @@ def due(view: View, now: float) -> Due | None:
     wanted = (
         _by_steps(view, spec.checkpoint_every_steps)
         or _by_time(view, spec.checkpoint_every_seconds, now)
-        or _by_time(view, _worth(view.cost, spec.checkpoint_overhead), now)
+        or _by_time(view, interval_for_overhead(view.cost, spec.checkpoint_overhead), now)
     )
     course = view.course
     if wanted is not None and course is not None and wanted.at_step >= course.steps:
         return None  # after the last step there is no forward pass in which a copy is taken
     return wanted
-
-
-def _worth(cost: float, share: float) -> float:
-    """Return the seconds between two checkpoints of this cost that make it so large a share; 0: none are asked for."""
-    return max(SHORTEST, round(cost / share, 1)) if share > 0 else 0.0
 
 
 def _by_steps(view: View, every: int) -> Due | None:

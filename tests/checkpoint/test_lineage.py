@@ -10,8 +10,9 @@ from reknit.cli.launch.enter_job import beginning
 from reknit.core.checkpoint.lineage import ancestry, chosen, lines
 from reknit.core.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
 from reknit.core.checkpoint.newest import candidates
-from reknit.core.errors import UsageError
+from reknit.core.errors import CheckpointError, UsageError
 from reknit.core.events import JobSubmitted
+from reknit.core.run.resume import RunRecord
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=0, hash="")
 CHUNKS = (StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=0, hash=""),)
@@ -129,12 +130,23 @@ def test_the_submission_names_the_run_that_it_goes_on_from(tmp_path: Path) -> No
 def test_a_run_that_was_not_completed_is_gone_on_with_unless_it_has_no_checkpoint(tmp_path: Path) -> None:
     where = place(tmp_path, SHORT_AFTER_LONG)
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where)
-    settled, told = beginning(spec, "j", ("a",))
+    settled, told = beginning(spec, "j", RunRecord(run="a", script="s.py"), automatic=True)
     assert (settled.resume, settled.resume_run) == (True, "a"), "its own line, though that of another run is newer"
     assert told.startswith("the run before was not completed: it goes on from run a at step 100")
     assert told.endswith("--fresh begins anew")
-    assert beginning(spec, "j", ("x", "a"))[0].resume_run == "a", "it had gone on from there itself"
-    assert beginning(spec, "j", ("x",))[0] == spec
+    unsaved = RunRecord(run="x", script="s.py", resume_run="a", first_run="first")
+    settled = beginning(spec, "j", unsaved, automatic=True)[0]
+    assert (settled.resume_run, settled.first_run) == ("a", "first")
+    assert beginning(spec, "j", RunRecord(run="x", script="s.py"), automatic=True)[0] == spec
+
+
+def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(tmp_path: Path) -> None:
+    torn = tmp_path / "j/step-00000050-d-50"
+    torn.mkdir(parents=True)
+    (torn / "manifest.json").write_text("{")
+    spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=str(tmp_path))
+    with pytest.raises(CheckpointError, match="failed to resume run d: step-00000050-d-50"):
+        beginning(spec, "j", RunRecord(run="d", script="s.py"), automatic=True)
 
 
 def test_nothing_is_submitted_while_it_is_open_from_where(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from support.agents import until
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
@@ -151,6 +153,14 @@ class Place:
             time.sleep(0.02)
         for command in self.commands:
             command.process.wait(5.0)
+
+
+def kill_control_plane(place: Place) -> None:
+    """Kill what ``reknit up`` has started: first the supervisor, so that it cannot restart the broker."""
+    [broker] = place.pids("nats-server")
+    os.kill(psutil.Process(broker).ppid(), signal.SIGKILL)
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(broker, signal.SIGKILL)
 
 
 def state_of(pid: int) -> str:

@@ -9,7 +9,8 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
-from reknit.core.checkpoint.manifest import INDEX_NUMBER, assign
+from reknit.core.checkpoint.manifest import INDEX_NUMBER, assign, is_offline_checkpoint, offline_checkpoint_id
+from reknit.core.checkpoint.storage_interface import is_address
 from reknit.core.checkpoint.tensor_layout import Layout, chunk_count
 from reknit.core.errors import StateError
 from reknit.core.events import (
@@ -24,11 +25,13 @@ from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.snapshot import Snapshot, Snapshotter
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.thread_exchange.copy_requests import StateCopy
+from reknit.worker.thread_exchange.save_before_leave import END_UPLOAD
 from reknit.worker.thread_exchange.thread_exchange import Exchange
 
 from .chunk_writer import Writer
 from .finite_check import weights_are_finite
 from .memory_snapshots import MemorySnapshots
+from .offline_commit import OfflineCommitter
 
 HEIRS = 2
 """Workers, next to the first one, that tell of a copy of which they have nothing to write."""
@@ -76,7 +79,8 @@ class Saving:
         self._agreed: tuple[int, int, int] = (-1, 0, 0)
         self._worker = context.worker
         self._shared = shared
-        self._post = shared.outlet.post
+        self._offline = OfflineCommitter(shared)
+        self._post = self._offline.report
         self._snapshotter = Snapshotter(tracked, warm=2)
         self._writer = (
             Writer(
@@ -141,6 +145,18 @@ class Saving:
             self.taken_at = committed.step + 1
             self.begin(self.taken_at)
 
+    def save_last_offline(self, committed: Committed, weights: int, state: int, timeout: float) -> None:
+        """Save the run's last state without the checkpoint service, and wait for the commit.
+
+        ``weights`` and ``state`` are the digests that all workers agreed on after ``committed``.
+        """
+        context, step = self._shared.context, committed.step + 1
+        if not (is_offline_checkpoint(self.taken) and self.taken_at == step):
+            self.take_last(committed, offline_checkpoint_id(context.run, step, committed.generation))
+        self.wait()
+        self.compared(step, weights, state)
+        self._offline.wait(END_UPLOAD if is_address(context.checkpoint_dir) else timeout)
+
     def begin(self, step: int) -> None:
         """The state before `step` is in place: take the checkpoint that is due."""
         if not self._warm and step > 0 and (self._writer is not None or self._shared.generation > 0):
@@ -158,8 +174,13 @@ class Saving:
         if committed.step + 1 != step:
             return
         writers = [r.worker for r in committed.owners]
+        offline = is_offline_checkpoint(checkpoint)
+        if offline:
+            writers = writers[:1]
         if self._worker not in writers:
             return
+        if offline:
+            self._offline.started(checkpoint)
         began = time.thread_time()
         if self._digests is not None:
             self._digests[0].renew()
@@ -258,6 +279,13 @@ class Saving:
         with self._lock:
             step, weights, state = self._agreed
             due = self._copied.pop(step, None)
+            # The checkpoint service times out checkpoints that missed their comparison, but not offline ones.
+            missed = [at for at, (name, _, _) in self._copied.items() if at < step and is_offline_checkpoint(name)]
+            abandoned = [(self._copied.pop(at)[0], at) for at in missed]
+        for name, at in abandoned:
+            assert self._writer is not None
+            self._writer.cancel(name)
+            self._fail(name, at, "the copy of the state was finished too late to be verified")
         if due is None:
             return
         checkpoint, snapshot, writers = due
@@ -297,7 +325,7 @@ class Saving:
         self._writer.release(checkpoint, check)
         if not self._share(snapshot, writers) and self._worker in writers[: 1 + HEIRS]:
             # a small state is written by the first worker alone: should it die, somebody must have told of the others
-            self._post(
+            self._shared.outlet.post(
                 CheckpointHeld(
                     checkpoint=checkpoint,
                     step=snapshot.step,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from reknit.core.checkpoint.manifest import offline_checkpoint_id
 from reknit.worker.joining.result_stream import Feeder
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.open_and_close_links import Neighbours
@@ -58,6 +59,7 @@ class Voice:
         # between two actives one without slots speaks too; but nothing is missing where it has left the loop
         away = shared.away and bool(shared.own_slots())
         leaves = bool(shared.leaving) and now >= self._stays_until
+        offline = shared.outlet.offline
         with shared.cv:
             stopping = self._parting.stopping  # looked at last: what follows from it is never said without it
             return Wishes(
@@ -78,7 +80,16 @@ class Voice:
                 runs_since=NEVER if shared.away else shared.since,
                 unsaved=not stopping and shared.last_save.due(now, shared.step + 1),
                 unwritten=not stopping and shared.last_save.unwritten(now),
+                offline=offline,
+                offline_checkpoint=self._offline_checkpoint(now),
             )
+
+    def _offline_checkpoint(self, now: float) -> str:
+        """Return the checkpoint to take after this step if any worker is offline; empty if none is due."""
+        shared, steps = self._shared, self._shared.step + 1
+        writer = bool(shared.owners) and shared.owners[0].worker == shared.worker
+        due = shared.offline.due(now, steps, writer=writer, leaving=bool(shared.leaving))
+        return offline_checkpoint_id(shared.context.run, steps, shared.generation) if due else ""
 
     def _teaches_outside(self) -> bool:
         """Somebody outside learns from us, or did a moment ago and begins anew."""

@@ -21,6 +21,8 @@ from .ledger_queue import Pending
 
 FLUSH_PATIENCE = 120.0
 """Seconds to wait at the end of a run for the broker to take the last ledger records."""
+_OFFLINE_SHARE = 0.1
+"""The share of the grace period that a leaving worker waits for an unreachable broker. The checkpoint needs the rest."""
 
 
 class Parting:
@@ -113,10 +115,12 @@ class Parting:
                 self._shared.cv.wait(0.1)
 
     def _store_ledger(self) -> None:
-        deadline = time.monotonic() + FLUSH_PATIENCE
+        shared, started = self._shared, time.monotonic()
         self._ledger.flush()
         with self._shared.cv:
-            while not self._ledger.empty and time.monotonic() < deadline:
+            while not self._ledger.empty and (waited := time.monotonic() - started) < FLUSH_PATIENCE:
+                if shared.leaving and shared.outlet.offline and waited > _OFFLINE_SHARE * shared.context.grace:
+                    return
                 if self._shared.moved():
                     raise WorldMoved("a newer world arrived while the ledger was being stored")
                 self._shared.cv.wait(0.25)

@@ -322,6 +322,8 @@ class Engine:
         with shared.cv:
             if settled.checkpoint:
                 shared.checkpoint_settled(settled.checkpoint)
+                if settled.offline:
+                    shared.offline.restart(time.monotonic(), result.of.step + 1, leaving=bool(shared.leaving))
             if settled.stop:
                 shared.total = min(shared.total, result.of.step + 1)
             if sum(note.ended and note.last for _, note in settled.lanes) == shared.slots:

@@ -43,6 +43,11 @@ class BusOutlet(Outlet):
         self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
         self._thread.start()
 
+    @property
+    def offline(self) -> bool:
+        """Whether the broker is unreachable."""
+        return not self._bus.connected
+
     def post(self, event: Event, *, trace: str = "") -> None:
         """Publish through the outbox; what this worker's coming consists of is told in its trace."""
         match event:

@@ -12,6 +12,11 @@ from .step_timeline import StepTold
 class Outlet:
     """Keeps nothing: there is nobody to tell. See `bus_event_sink.BusOutlet` for the real one."""
 
+    @property
+    def offline(self) -> bool:
+        """Whether the job has a broker that this worker cannot reach."""
+        return False
+
     def post(self, event: Event, *, trace: str = "") -> None:
         """Publish durably, in order, now or when the broker is back."""
 

@@ -71,6 +71,8 @@ class Wishes(msgspec.Struct, frozen=True, omit_defaults=True):
     left_since: int = NEVER
     runs_since: int = NEVER  # the same of those that are in the loop
     unwritten: bool = False  # one of them waits until a checkpoint is on disk, should too few nodes stay to go on
+    offline: bool = False  # A worker cannot reach the broker, so the checkpoint service cannot commit checkpoints.
+    offline_checkpoint: str = ""  # Replaces `checkpoint` if `offline` is set.
 
 
 class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -100,6 +102,7 @@ class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     lanes: tuple[tuple[int, LaneNote], ...] = ()  # (slot, what it has to say of its lane)
     weights_of_metrics: tuple[float, ...] = ()  # what the means in `metrics` are means over, in their order
     goes_on: bool = False  # no optimizer steps after this step: its gradient is added to that of the next
+    offline: bool = False  # A worker could not reach the broker in this step.
 
 
 def merge(a: Wishes, b: Wishes) -> Wishes:
@@ -124,6 +127,8 @@ def merge(a: Wishes, b: Wishes) -> Wishes:
         left_since=min(a.left_since, b.left_since),
         runs_since=min(a.runs_since, b.runs_since),
         unwritten=a.unwritten or b.unwritten,
+        offline=a.offline or b.offline,
+        offline_checkpoint=max(a.offline_checkpoint, b.offline_checkpoint),
     )
 
 
@@ -159,7 +164,9 @@ def settle(
     if not staying and not wishes.stopping:  # a run that stops needs nobody to go on
         staying = [w for w in ring if w in current and w not in wishes.leaving]
     learns = wishes.fed or any(w not in current and w not in wishes.leaving for w in ring)
-    waits = wishes.unsaved and not wishes.checkpoint
+    checkpoint = wishes.offline_checkpoint if wishes.offline else wishes.checkpoint
+    # Without the broker no request can arrive. The workers save the last step on their own when they stop.
+    waits = wishes.unsaved and not checkpoint and not wishes.offline
     ended = sum(note.lane is not None and note.lane.ended for note in wishes.notes) == slots  # an epoch of a stream
     goes_on = not ended and any(note.goes_on for note in wishes.notes)
     stop = not staying and not goes_on and (wishes.stopping or not (learns or waits))
@@ -176,7 +183,7 @@ def settle(
         owners=tuple(r for r in ranges if r.end > r.first),
         leaving=wishes.leaving,
         # the last checkpoint of a run that stops is that of its last step
-        checkpoint=wishes.checkpoint if stop or not (wishes.stopping or goes_on) else "",
+        checkpoint=checkpoint if stop or not (wishes.stopping or goes_on) else "",
         ledger=wishes.ledger,
         stop=stop,
         chain=wishes.chain,
@@ -188,6 +195,7 @@ def settle(
         metrics=means(metrics),
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),
         goes_on=goes_on,
+        offline=wishes.offline,
         nonfinite=tuple((note.slot, note.nonfinite) for note in wishes.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in wishes.notes if note.lane is not None),
         audit=audit.weigh(

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import time
 from collections.abc import Callable, Sequence
 
 from reknit.core.checkpoint.storage_interface import is_address
 from reknit.core.errors import RefusedByJob
-from reknit.core.events import Range, WorkerRefused
+from reknit.core.events import Range, Terms, WorkerRefused
 from reknit.core.samples.sample_order import Course
 from reknit.core.settings.child_process_env import WorkerContext
 from reknit.worker.events.event_sink import Outlet
@@ -28,6 +29,7 @@ from .buffer_pool import Pool
 from .copy_requests import Copies, StateCopy
 from .gradient_in_progress import Early
 from .newcomer_self_check import Outcome, Rehearsal
+from .offline_schedule import OfflineSchedule
 from .save_before_leave import LastSave
 from .shared_state import SharedState
 from .tasks import Result
@@ -65,6 +67,8 @@ class Exchange(SharedState):
         self.last_save = LastSave(
             saves=bool(context.checkpoint_dir), grace=context.grace, uploads=is_address(context.checkpoint_dir)
         )
+        self.offline = OfflineSchedule(context, time.monotonic())
+        self.terms: Terms | None = None  # The run configuration that this worker registered with.
         self.error: BaseException | None = None
         self.finished = False
         self.restore_wanted = False
@@ -185,6 +189,7 @@ class Exchange(SharedState):
             self.ready_at = step
             if saved:
                 self.last_save.saved = step
+                self.offline.restart(time.monotonic(), step)
             self.step, self.chain, self.current, self.whole = step, chain, True, True
             self.cv.notify_all()
 

@@ -183,16 +183,19 @@ class Replica:
         self._flat.restore_buffers()  # a micro-batch of a step that was never committed may have changed them
         last = self._last if self._last is not None and self._last.step + 1 == self.position == total else None
         own = last_checkpoint_id(self._shared.context.run, total, last.generation) if last is not None else ""
-        if last is not None and saving.taken_at != total:
+        offline = last is not None and last.settled.offline
+        if last is not None and not offline and saving.taken_at != total:
             saving.take_last(last, own)
         saving.wait()
         saving.compared(total, weights.of(total), weights.state)
-        if not self._until_saved() and last is not None and saving.taken != own:
+        if not offline and not self._until_saved() and last is not None and saving.taken != own:
             # one that was asked for some steps ahead is given up for a run that stops, perhaps after it was taken
             saving.take_last(last, own)
             saving.wait()
             saving.compared(total, weights.of(total), weights.state)
             self._until_saved()
+        if last is not None and (offline or self._shared.outlet.offline) and self._shared.last_save.saved < total:
+            saving.save_last_offline(last, weights.of(total), weights.state, within)
         saving.close(within)
 
     def _members(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
@@ -227,9 +230,9 @@ class Replica:
                 if shared.last_save.given_up(checkpoint):
                     return False
                 left = shared.last_save.left(time.monotonic())
-                if left <= 0:
+                if left <= 0 or shared.outlet.offline:
                     break
-                shared.cv.wait(left)
+                shared.cv.wait(min(left, 0.25))
         return True
 
     def load(self, copy: StateCopy, ledger: Pending, changing: str = "") -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from reknit.core.bus.bus import Received
 from reknit.core.errors import RefusedByJob
 from reknit.core.events import (
@@ -85,6 +87,8 @@ class Hearing:
         self._saving.hear(event)
         with self._shared.cv:
             self._shared.last_save.hear(event)
+            if isinstance(event, CheckpointCommitted):
+                self._shared.offline.restart(time.monotonic(), event.step)
             self._shared.cv.notify_all()
         if isinstance(event, CheckpointRequested) and not event.reassigned:
             self._engine.voice.checkpoint_asked()

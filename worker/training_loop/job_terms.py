@@ -41,6 +41,18 @@ class Registration:
     def send(self, held: int, address: str) -> None:
         """Register; `held`: the last step whose result this worker has, `address`: where peers reach it."""
         context, course = self._shared.context, self._batches.course
+        terms = self._shared.terms = Terms(
+            **dataclasses.asdict(course),
+            drawn=self._batches.first_order,
+            accumulate=self._rounds,
+            parameters=self._tracked.signature(),
+            numerics=numeric_contract.contract(p for _, p in self._tracked.parameters()),
+            canary=self._canary,
+            verify=context.verify_weights,
+            transport=context.transport,
+            content=self._content,
+            code=self._code,
+        )
         self._shared.outlet.post(
             WorkerRegistered(
                 worker=context.worker,
@@ -49,18 +61,7 @@ class Registration:
                 run=context.run,
                 pid=os.getpid(),
                 address=address,
-                terms=Terms(
-                    **dataclasses.asdict(course),
-                    drawn=self._batches.first_order,
-                    accumulate=self._rounds,
-                    parameters=self._tracked.signature(),
-                    numerics=numeric_contract.contract(p for _, p in self._tracked.parameters()),
-                    canary=self._canary,
-                    verify=context.verify_weights,
-                    transport=context.transport,
-                    content=self._content,
-                    code=self._code,
-                ),
+                terms=terms,
                 has_state_of=held,
                 client_id=self._bus.client_id if self._bus else 0,
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 from collections.abc import Iterator
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from reknit.core.checkpoint.manifest import list_manifests
 from reknit.core.checkpoint.object_store import folder_at
 from support.agents import until
-from support.launchers import Place
+from support.launchers import Place, kill_control_plane
 from support.runs.tiny import TINY
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
@@ -75,6 +76,49 @@ def test_another_machine_goes_on_from_the_store(place: Place, server: ObjectServ
     assert "restored from checkpoint" in said
     assert "(step 16" in said
     assert "newest checkpoint at step 32" in said
+
+
+@pytest.mark.slow
+def test_same_command_resumes_from_the_store_when_the_state_directory_is_empty(
+    place: Place, server: ObjectServer
+) -> None:
+    """Each launch stands for a new spot instance that runs the same startup script."""
+    flags = ("--checkpoint-every-steps", "20")
+    script = str(place.script("tiny.py", TINY))
+    first = place.start("run", "--job", "t", "--checkpoint-dir", ADDRESS, *flags, script, "gate", "100")
+    first.until(f"written: {ADDRESS}/t/")
+    assert "restored from" not in first.shown
+    place.clean()
+    saved = list_manifests(folder_at(ADDRESS), "t")[0].manifest
+    assert saved is not None
+
+    shutil.rmtree(place.home)
+    refused = train(place, 101, *flags, code=2)
+    assert "different argument 2 of the script: '100' there, '101' here" in refused
+    assert "add --resume" in refused
+
+    assert f"restored from checkpoint {saved.checkpoint} (step {saved.step}" in train(place, 100, *flags)
+    last = list_manifests(folder_at(ADDRESS), "t")[0].manifest
+    assert last is not None
+    assert (last.step, last.run != saved.run) == (400, True)
+
+    shutil.rmtree(place.home)
+    assert "it begins at step 0" in train(place, 100)
+
+
+@pytest.mark.slow
+def test_final_checkpoint_is_uploaded_when_the_broker_is_down(place: Place, server: ObjectServer) -> None:
+    place.call("up")
+    script = str(place.script("tiny.py", TINY))
+    run = place.start("run", "--job", "t", "--checkpoint-dir", ADDRESS, script, "gate", "5000")
+    run.until("loss ")
+    kill_control_plane(place)
+    run.until("no connection to the broker")
+    run.signal(signal.SIGINT)
+    assert run.wait(120.0) == 130, run.shown
+    [saved] = list_manifests(folder_at(ADDRESS), "t")
+    assert saved.manifest is not None
+    assert f"newest checkpoint at step {saved.manifest.step}:" in run.shown
 
 
 @pytest.mark.slow

@@ -113,12 +113,11 @@ def test_phases() -> None:
         (DONE, {"identity": "r1"}, Late(over("completed"))),
         ((*BEGUN, over("stopped")), {"identity": "r1"}, Late(over("stopped"))),
         (BEGUN, {"identity": "r1", "alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
-        # failed or given up: the same command goes on from what there is, another one begins anew
-        ((*BEGUN, over("failed")), {}, Begin(spec("r9"), 1, after=("r1",))),
-        ((*BEGUN, over("stopped")), {}, Begin(spec("r9"), 1, after=("r1",))),
+        # After a failure or a stop, every command starts a new run. The module `resume` decides where it starts.
+        ((*BEGUN, over("failed")), {}, Begin(spec("r9"), 1)),
+        ((*BEGUN, over("stopped")), {}, Begin(spec("r9"), 1)),
         ((*BEGUN, over("failed")), {"mine": FRESH}, Begin(FRESH, 1)),
         ((*BEGUN, over("failed")), {"mine": spec("r9", args=("2",))}, Begin(spec("r9", args=("2",)), 1)),
-        ((spec(resume_run="r0"), over("failed")), {}, Begin(spec("r9"), 1, after=("r1", "r0"))),
     ],
 )
 def test_what_whoever_comes_does(events: tuple[Event, ...], given: dict, found: Begin | Join | Late) -> None:
@@ -145,6 +144,7 @@ def test_a_command_that_the_platform_repeats_is_obeyed_once() -> None:
     assert isinstance(decision(*run, mine=FRESH, identity="uid-1"), Join)
     assert isinstance(decision(*run, mine=FRESH, identity="uid-2"), Begin)
     assert isinstance(decision(*run, over("completed"), mine=FRESH, identity="uid-1"), Late)
+    assert decision(*run, over("failed"), mine=FRESH, identity="uid-1") == Begin(FRESH, 1, obeyed=True)
 
 
 def test_an_interrupted_run_of_another_command_is_no_trap() -> None:

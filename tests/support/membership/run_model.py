@@ -25,7 +25,7 @@ from reknit.core.events import (
     NodePulse,
     WorkerPulse,
 )
-from reknit.core.run import lifecycle
+from reknit.core.run import lifecycle, resume
 from reknit.core.run.lifecycle import Begin, Comer, Join, Late
 from reknit.core.service.service import Tick, Told
 from reknit.services.checkpoint.decide import Commit, decide
@@ -154,8 +154,7 @@ class Job(Workers):
             del self.launchers[node]
             return
         if isinstance(decision, Begin):
-            after = decision.after
-            before = next((run for run in after if any(run == known for known, _, _ in self.disk)), "")
+            before = resume.run_to_resume(JOB, mine, resume.previous_run(life, None), {run for run, _, _ in self.disk})
             if before:
                 mine = msgspec.structs.replace(mine, resume=True, resume_run=before)
             if not self.say(mine, mine.run, expect_last=decision.expect_last):

@@ -24,6 +24,6 @@ class Contact:
             return ""
         self._said = True
         return (
-            "no connection to the broker: steps go on, also when a worker dies; if a node is lost, this node waits, "
-            "since no world can be changed from here"
+            "no connection to the broker: training and checkpoints continue, even if a worker dies; "
+            "if a node is lost, this node waits until the broker is back"
         )

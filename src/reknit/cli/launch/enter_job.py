@@ -15,11 +15,12 @@ from reknit.cli.output import Screen
 from reknit.core.bus.bus import Bus
 from reknit.core.checkpoint.lineage import Line, chosen, lines
 from reknit.core.checkpoint.local_copies import list_checkpoints
-from reknit.core.checkpoint.newest import candidates
+from reknit.core.checkpoint.newest import candidates, run_of_listed
 from reknit.core.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, UsageError
 from reknit.core.events import JobFinished, JobScaled, JobSubmitted
-from reknit.core.run import lifecycle
+from reknit.core.run import lifecycle, resume
 from reknit.core.run.lifecycle import Begin, Comer, Join, Late
+from reknit.core.run.resume import RunRecord
 from reknit.core.samples.sample_order import course_of
 from reknit.core.settings.home import JobFolder
 from reknit.core.status.describe_worker_counts import in_words
@@ -27,6 +28,7 @@ from reknit.core.wording import counted
 from reknit.formats.find_weight_files import weight_files
 
 from .preflight import checkpoint_dir_fault
+from .run_record import read_record, record_start
 from .run_spec import Order, check_torch_connections
 
 _AGAIN = 0.2
@@ -52,7 +54,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
         life = await _life_on_the_log(bus, order.job, screen)
         attended = not life.open or life.mode == "ring" or await _is_attended(bus, order, life)
         others = await answering(bus, order.job, life.nodes) if life.open else set()
-        decision = lifecycle.come(order.job, life, comer, others | folder.claimed(), attended=attended)
+        decision = await _decide(order, life, comer, others | folder.claimed(), attended=attended)
         if isinstance(decision, Late):
             assert life.spec is not None
             return Entry(life.spec, order.node, decision.end)
@@ -69,6 +71,8 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
             if order.secured:
                 check_torch_connections(order.here, decision.spec)
             warning = await asyncio.to_thread(saving_here, decision.spec, order.job)
+            if not warning and not life.parts:  # The submitting launcher may have died before it wrote the record.
+                await asyncio.to_thread(record_start, decision.spec, order.job)
             told = await asyncio.to_thread(going_on, decision.spec, order.job) if decision.interrupted else ""
             told += await _workers(bus, order.job, decision.scale, life.scaled) if told else ""
             screen.note(told or f"node {node} joins job {order.job}", "yellow" if told else "")
@@ -78,8 +82,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
         if decision.gives_up and attended and await answering(bus, order.job, life.nodes, within=_CERTAIN):
             claims.close()  # somebody was only slow: no run is given up while it is at work
             continue
-        spec, told = beginning(decision.spec, order.job, decision.after, life.spec)
-        spec = await asyncio.to_thread(_with_weights, spec)
+        spec, told = await asyncio.to_thread(_submission, order, life, decision)
         try:
             if decision.gives_up:
                 over = JobFinished(
@@ -90,10 +93,22 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
         except StaleWorld:
             claims.close()  # another node submitted first: join it
             continue
+        await asyncio.to_thread(record_start, spec, order.job)
         screen.note(f"job {order.job}: {size(spec)}")
         if told:
             screen.note(told, "yellow")
         return Entry(spec, node)
+
+
+async def _decide(
+    order: Order, life: lifecycle.RunLife, comer: Comer, alive: set[str], *, attended: bool
+) -> Begin | Join | Late:
+    """Decide like ``lifecycle.come``, but replace an interrupted run if a later run was started on another machine."""
+    same_directory = life.spec is not None and life.spec.checkpoint_dir == order.spec.checkpoint_dir
+    interrupted = life.open and bool(life.parts) and not alive
+    if interrupted and same_directory and resume.is_outdated(life, await asyncio.to_thread(_record, order)):
+        return Begin(order.spec, life.seq, gives_up=life.run)
+    return lifecycle.come(order.job, life, comer, alive, attended=attended)
 
 
 async def _is_attended(bus: Bus, order: Order, life: lifecycle.RunLife) -> bool:
@@ -164,23 +179,47 @@ def saving_here(spec: JobSubmitted, job: str) -> str:
     return f"{said}; a polite stop will leave no last checkpoint"
 
 
-def beginning(
-    spec: JobSubmitted, job: str, after: Sequence[str] = (), last: JobSubmitted | None = None
-) -> tuple[JobSubmitted, str]:
-    """Settle which line of checkpoints a run begins from: the submission that names it, and what to say, if anything.
+def _submission(order: Order, life: lifecycle.RunLife, decision: Begin) -> tuple[JobSubmitted, str]:
+    """Return the submission of a new run, and a line that says where it starts."""
+    previous = resume.previous_run(life, _record(order))
+    automatic = order.named and (decision.obeyed or not decision.spec.fresh)
+    spec, told = beginning(decision.spec, order.job, previous, automatic=automatic)
+    return _with_weights(spec), told
 
-    `after`: runs that it goes on from without being told to, if they have a checkpoint: it is the same command again.
-    """
+
+def _record(order: Order) -> RunRecord | None:
+    """Read the record of the job's latest run. A damaged record is an error only if the command depends on it."""
     try:
-        listed = [one for one in list_checkpoints(spec.checkpoint_dir, job) if not one.foreign]
+        return read_record(order.spec, order.job)
     except CheckpointError:
-        return spec, ""  # whoever restores or writes there says it, with the reason
+        if order.named and not (order.spec.fresh or order.spec.resume):
+            raise
+        return None
+
+
+def beginning(
+    spec: JobSubmitted, job: str, last: RunRecord | None = None, *, automatic: bool = False
+) -> tuple[JobSubmitted, str]:
+    """Choose the checkpoint lineage of a new run. Return its submission, and a line to print if there is one.
+
+    Args:
+        last: The job's previous run.
+        automatic: Resume ``last`` without ``--resume`` if it is unfinished and has a checkpoint.
+    """
+    listed = [one for one in list_checkpoints(spec.checkpoint_dir, job) if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
     if not spec.resume:
-        standing = lines(manifests)
-        before = next((line for line in standing if line.runs & set(after)), None)
-        if before is None:
-            return spec, "" if spec.fresh else _passed_over(standing)
+        run = resume.run_to_resume(job, spec, last, {run_of_listed(one) for one in listed}) if automatic else ""
+        if not run:
+            return spec, "" if spec.fresh else _passed_over(lines(manifests))
+        assert last is not None
+        if not any(manifest.run == run for manifest in manifests):
+            raise CheckpointError(
+                f"failed to resume run {run}: " + "; ".join(one.problem for one in listed if one.manifest is None),
+                hint="repair or remove the damaged checkpoints, or add --fresh to start at step 0",
+            )
+        before = chosen(job, manifests, run)
+        assert before is not None
         said = f"the run before was not completed: it goes on from {before}, checkpoint {before.newest.checkpoint}"
         return _after(spec, before, last), f"{said}; {_ANEW}"
     line = chosen(job, manifests, spec.resume_run)
@@ -209,9 +248,9 @@ def _with_weights(spec: JobSubmitted) -> JobSubmitted:
     return msgspec.structs.replace(spec, init_from=str(found.path), init_digest=found.digest())
 
 
-def _after(spec: JobSubmitted, line: Line, last: JobSubmitted | None) -> JobSubmitted:
+def _after(spec: JobSubmitted, line: Line, last: RunRecord | None) -> JobSubmitted:
     """The submission, with the line that it goes on with; the first run's checkpoints may be deleted by now."""
-    known = last.first_run if last is not None and last.run in line.runs else ""
+    known = (last.first_run or last.run) if last is not None and line.runs.intersection(last.runs) else ""
     return msgspec.structs.replace(spec, resume=True, resume_run=line.run, first_run=known or min(line.runs))
 
 

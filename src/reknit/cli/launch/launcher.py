@@ -44,6 +44,7 @@ from .outcome.ledger_proof import proof_of_ledger
 from .outcome.summary import Ending, in_short, lines, what_next
 from .preemption import Notices
 from .preflight import check_transport, crowded
+from .run_record import record_completion
 from .run_spec import Order, PlaneAt
 
 LAUNCHER = "launcher"
@@ -159,6 +160,9 @@ class Launch:
             if error := self._refusal():
                 raise error  # the job is others': nothing is said to the log
         outcome, reason = await self._how_it_ended(bus)
+        if outcome == "completed":
+            await self._record_completion()
+        await self._seen.find_offline_checkpoint()
         all_leave = outcome == "drained" and self._seen.leave_too(set(self._seen.status.nodes))
         self._ended = in_short(self._seen.status, "stopped" if all_leave else outcome)
         await self._close(bus, outcome, reason)
@@ -337,6 +341,12 @@ class Launch:
             with contextlib.suppress(ReknitError):
                 await bus.publish(self._order.job, said, id=f"finished/{self._spec.run}", deadline=3.0)
         return said.outcome, said.reason
+
+    async def _record_completion(self) -> None:
+        try:
+            await asyncio.to_thread(record_completion, self._spec, self._order.job)
+        except ReknitError as error:
+            self._say(f"failed to mark the run as completed, so the same command may resume it: {error}", True)
 
     async def _hear_farewell(self) -> None:
         """The agent's farewell follows all that it and its workers said: then the failure is known."""

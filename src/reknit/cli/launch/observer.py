@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
 
 from reknit.cli.control_plane import Plane
 from reknit.cli.output import Screen
 from reknit.core.bus.bus import Bus, Received
+from reknit.core.checkpoint.local_copies import list_checkpoints
+from reknit.core.checkpoint.manifest import is_offline_checkpoint
+from reknit.core.checkpoint.newest import candidates
+from reknit.core.errors import ReknitError
 from reknit.core.events import (
     AgentJoined,
     AgentLeft,
@@ -20,12 +25,13 @@ from reknit.core.events import (
 )
 from reknit.core.leases.progress import goes_on
 from reknit.core.status.fold import hear, see
-from reknit.core.status.status import GONE, Status
+from reknit.core.status.status import GONE, Saving, Status
 
 from .outcome.root_cause import Failures
 from .progress import MODE_LINES, Awaited, line_of, live_line, mark, missing, underway
 
 _PLAIN = 2.0  # seconds between two progress lines where there is no terminal
+_STORE = 3.0  # Seconds for which requests to an object store are retried.
 _HEARS_ALL = 64  # workers of a job at most, up to which each launcher hears all of them
 
 
@@ -117,6 +123,22 @@ class Observer:
         if self._awaited.worth(awaiting, now) if awaiting else seen != self._plain:
             self._plain, self._plain_at = seen, now
             self._screen.note(text)
+
+    async def find_offline_checkpoint(self) -> None:
+        """Update the status if the latest checkpoint was committed during a broker outage, which no event reports."""
+        spec = self.spec
+        if self.status.mode != "ring":
+            return
+        try:
+            listed = await asyncio.to_thread(list_checkpoints, spec.checkpoint_dir, self.status.job, patience=_STORE)
+        except ReknitError as error:
+            self._screen.note(f"failed to list the checkpoints, so the summary may be out of date: {error}", "yellow")
+            return
+        for item in candidates(listed, run=spec.run)[:1]:
+            if (latest := item.manifest) is not None and is_offline_checkpoint(latest.checkpoint):
+                saving = Saving(latest.step, latest.checkpoint, str(item.path))
+                committed = max(self.status.committed, latest.step)
+                self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
 
     def leave_too(self, nodes: set[str]) -> bool:
         """True if no worker of these nodes stays."""

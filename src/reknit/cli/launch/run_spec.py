@@ -52,6 +52,7 @@ class Order:
     script: str  # The script as the user typed it.
     ranks: RankOptions
     rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
+    named: bool = False  # `--job` was given, so the command resumes the job's unfinished run.
     secured: bool = False
     ring: bool = False  # `--ring` was given.
 
@@ -179,6 +180,7 @@ def order_of(
         script=script.typed,
         ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=key is None or node.trust_network),
         rendezvous=meeting is not None,
+        named=bool(wanted.job),
     )
 
 

@@ -17,6 +17,7 @@ from .manifest import (
     MANIFEST,
     Manifest,
     encode_manifest,
+    is_offline_checkpoint,
     list_manifests,
     read_manifest,
     write_manifest,
@@ -35,8 +36,10 @@ def commit(root: Folder, draft: Manifest) -> Manifest:
         with contextlib.suppress(CheckpointError):  # a damaged one is written anew
             return make_durable(path, read_manifest(path))
     _look_for(path, draft)
-    numbers = [item.manifest.number for item in list_manifests(root, draft.job) if item.manifest is not None]
-    manifest = msgspec.structs.replace(draft, number=max(numbers, default=0) + 1, created=time.time())
+    committed = [item.manifest for item in list_manifests(root, draft.job) if item.manifest is not None]
+    _check_order(draft, committed)
+    number = max((other.number for other in committed), default=0) + 1
+    manifest = msgspec.structs.replace(draft, number=number, created=time.time())
     if isinstance(path, ObjectPath):
         number = claim(path.parent, path.name, manifest.number)
         (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
@@ -47,6 +50,17 @@ def commit(root: Folder, draft: Manifest) -> Manifest:
     except FileNotFoundError:
         manifest = read_manifest(path)  # another service of the same job was faster, and tidied
     return make_durable(path, manifest)
+
+
+def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
+    """Reject a checkpoint that was overtaken during a broker outage, because the last commit counts as the latest."""
+    for other in committed:
+        offline = is_offline_checkpoint(draft.checkpoint) or is_offline_checkpoint(other.checkpoint)
+        if offline and other.run == draft.run and (other.generation, other.step) > (draft.generation, draft.step):
+            raise CheckpointError(
+                f"the checkpoint of step {draft.step} was delayed by a broker outage and is no longer needed, "
+                f"because step {other.step} is already saved"
+            )
 
 
 def _look_for(path: Folder, draft: Manifest) -> None:

@@ -116,6 +116,16 @@ def measured_checkpoint_id(run: str, step: int, generation: int) -> str:
     return f"{run}-measured{step}g{generation}"
 
 
+def offline_checkpoint_id(run: str, step: int, generation: int) -> str:
+    """Return the ID of a checkpoint that one worker writes and commits because the broker is unreachable."""
+    return f"{run}-offline{step}g{generation}"
+
+
+def is_offline_checkpoint(checkpoint: str) -> bool:
+    """Return True for IDs from ``offline_checkpoint_id``."""
+    return checkpoint.rpartition("-")[2].startswith("offline")
+
+
 def run_of(checkpoint: str) -> str:
     """Return the run that took a checkpoint, from the checkpoint's id."""
     return checkpoint.rpartition("-")[0]

@@ -30,7 +30,7 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
         strangers = not after
         after = after or (manifests[0].run if manifests else run)
         runs = ancestry(manifests, run) | ancestry(manifests, after)
-    return [item for item in known if (of := _run_of(item)) in runs or (strangers and of not in written)]
+    return [item for item in known if (of := run_of_listed(item)) in runs or (strangers and of not in written)]
 
 
 def newest(
@@ -77,7 +77,7 @@ def newest(
     return None, ()
 
 
-def _run_of(listed: Listed) -> str:
+def run_of_listed(listed: Listed) -> str:
     """The run that took it; where the manifest cannot be read, its id tells (`checkpoint_id`)."""
     if listed.manifest is not None and not listed.problem:
         return listed.manifest.run

@@ -5,7 +5,8 @@ somebody gives it up. Until then the same command goes on with it, from its newe
 the log alone to know what to do: begin a run, take part in one, or hear that it came too late. The whole table is in
 docs/architecture.md.
 
-Only ring mode has state to resume. In the other modes, a new run replaces a run that all launchers have left.
+Only ring mode continues an interrupted run under the same ID. In the other modes, a new run replaces a run that all
+launchers have left. The module `resume` decides from which checkpoints a new run starts.
 """
 
 from __future__ import annotations
@@ -167,9 +168,7 @@ class Begin:
 
     spec: JobSubmitted
     expect_last: int
-    # the run before, and that which it went on from: it goes on from their newest checkpoint, if there is one; (): the
-    # flags say what it begins with.
-    after: tuple[str, ...] = ()
+    obeyed: bool = False  # The platform repeats a command whose `--fresh` has already been applied.
     gives_up: str = ""  # the open run that is over with it; "": none
 
 
@@ -210,16 +209,15 @@ def come(
     # the platform repeats the command that began the run: what it wishes was obeyed then
     repeated = same and comer.identity in life.identities and mine.fresh == spec.fresh
     wishes = not repeated and (mine.fresh or mine.resume)
-    after = tuple(filter(None, (spec.run, spec.resume_run))) if same and not wishes else ()
+    obeyed = repeated and mine.fresh
     ring = life.mode == "ring"
     if life.end is not None:
         completed = life.end.outcome == "completed"
         cut_off = ring and same and not wishes and _was_cut_off(life, comer.node)
         late = comer.identity == spec.run or (completed and (repeated or cut_off))
-        return Late(life.end) if late else Begin(mine, life.seq, after=() if completed else after)
+        return Late(life.end) if late else Begin(mine, life.seq, obeyed=obeyed and not completed)
     if not ring and not attended:
-        # An undecided run may have been about to resume from a checkpoint, so the new run inherits its lineage.
-        return Begin(mine, life.seq, after=after, gives_up=spec.run)
+        return Begin(mine, life.seq, obeyed=obeyed, gives_up=spec.run)
     if spec.secret_check and spec.secret_check != mine.secret_check:
         raise Unauthorized(
             f"this node's secret is not the one of job {job!r}",

@@ -62,6 +62,10 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     grace: float = 30.0  # seconds between SIGTERM and SIGKILL when draining
     health_port: int = 0  # at which the agent answers probes; 0: none
     checkpoint_dir: str = ""
+    # The checkpoint intervals. Workers in ring mode apply them only while the broker is unreachable.
+    checkpoint_every_steps: int = 0
+    checkpoint_every_seconds: float = 0.0
+    checkpoint_overhead: float = 0.0
     keep_best: str = ""  # a metric; each state that it is measured of is saved
     checkpoint_keep: int = 3  # copies of checkpoints in an object store that a node keeps
     upload_limit: float = 0.0  # MiB a second that the node sends there; 0: no limit

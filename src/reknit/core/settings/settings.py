@@ -300,14 +300,12 @@ class CheckpointSettings:
         "less is better; of others say it, as in max:accuracy.",
         metavar="METRIC",
     )
-    fresh: bool = _setting(
-        False, kinds.yes_or_no, "Begin at step 0, also where a run of this job was interrupted and could go on."
-    )
+    fresh: bool = _setting(False, kinds.yes_or_no, "Start at step 0 instead of resuming the job's unfinished run.")
     resume: bool = _setting(
         False,
         kinds.yes_or_no,
-        "Begin a new run of this job from the newest checkpoint of the run before it and those that it went on from; "
-        "an error if another run came further.",
+        "Resume from the job's latest checkpoint even if the command has changed or the run has completed. With --job, "
+        "the same command resumes an unfinished run without this flag.",
     )
     init_from: str = _setting(
         "",
@@ -319,7 +317,7 @@ class CheckpointSettings:
     resume_run: str = _setting(
         "",
         kinds.text,
-        "The same from the newest checkpoint of this run (`reknit checkpoints ls` shows which there are).",
+        "Resume from the latest checkpoint of the run with this ID. `reknit checkpoints ls` lists the runs.",
         metavar="RUN",
     )
 
