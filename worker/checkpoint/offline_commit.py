@@ -37,7 +37,7 @@ _log = log.get("checkpoint")
 
 
 class OfflineCommitter:
-    """Receives the writer's reports, commits offline checkpoints, and publishes the reports of all other checkpoints."""
+    """Commits offline checkpoints from the writer's reports, and publishes the reports of all other checkpoints."""
 
     def __init__(self, shared: Exchange) -> None:
         self._shared = shared

@@ -22,7 +22,7 @@ from .ledger_queue import Pending
 FLUSH_PATIENCE = 120.0
 """Seconds to wait at the end of a run for the broker to take the last ledger records."""
 _OFFLINE_SHARE = 0.1
-"""The share of the grace period that a leaving worker waits for an unreachable broker. The checkpoint needs the rest."""
+"""The share of the grace period that a leaving worker waits for an unreachable broker before it saves."""
 
 
 class Parting:

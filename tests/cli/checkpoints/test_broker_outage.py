@@ -55,3 +55,36 @@ def test_checkpoints_continue_and_ctrl_c_saves_when_the_broker_is_down(place: Pl
     assert f"restored from checkpoint {last.checkpoint}" in resumed
     baseline = place.call("run", "--job", "baseline", script, "gate", "250", env=fresh_home, within=120.0).shown
     assert state_hash(resumed) == state_hash(baseline)
+
+
+def test_service_takes_over_again_when_the_broker_is_back(place: Place) -> None:
+    root, script = place.folder / "saved", str(place.script("tiny.py", TINY))
+    flags = ("--nproc-per-node", "2", "--checkpoint-dir", str(root), "--keep", "2", "--checkpoint-every-steps", "20")
+    place.call("up")
+    run = place.start("run", "--job", "t", *flags, script, "gate", "500")
+    run.until("written: ")
+    kill_control_plane(place)
+    until(lambda: run.shown.count("written without the broker") >= 2, "two periodic checkpoints", 60.0)
+    place.call("up")
+    announced = run.shown.count("written: ")
+    until(lambda: run.shown.count("written: ") > announced, "a checkpoint of the service", 90.0)
+    place.open("gate")
+    assert run.wait(120.0) == 0, run.shown
+    last = saved(root)[0]
+    assert (last.step, is_offline_checkpoint(last.checkpoint)) == (2000, False)
+    assert place.json("ledger", "verify", "--job", "t")["ok"]
+    until(lambda: len(saved(root)) == 2, "retention", 30.0)
+
+
+def test_ctrl_c_on_one_of_two_required_nodes_saves_when_the_broker_is_down(place: Place) -> None:
+    root, script = place.folder / "saved", str(place.script("tiny.py", SCRIPT))
+    command = ("run", "--job", "t", "--nnodes", "2", "--checkpoint-dir", str(root), "--grace", "5")
+    place.call("up")
+    first, second = (place.start(*command, "--node", node, script, "gate", "5000") for node in "ab")
+    second.until("finished 3", 120.0)
+    kill_control_plane(place)
+    second.until("no connection to the broker")
+    steps = max(map(int, re.findall(r"finished (\d+)", second.shown)))
+    second.signal(signal.SIGINT)
+    assert second.wait() == 130, second.shown
+    assert saved(root)[0].step >= steps, first.shown + second.shown

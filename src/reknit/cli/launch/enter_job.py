@@ -70,9 +70,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
         if isinstance(decision, Join):
             if order.secured:
                 check_torch_connections(order.here, decision.spec)
-            warning = await asyncio.to_thread(saving_here, decision.spec, order.job)
-            if not warning and not life.parts:  # The submitting launcher may have died before it wrote the record.
-                await asyncio.to_thread(record_start, decision.spec, order.job)
+            warning = await asyncio.to_thread(_prepare_to_join, decision.spec, order.job, life)
             told = await asyncio.to_thread(going_on, decision.spec, order.job) if decision.interrupted else ""
             told += await _workers(bus, order.job, decision.scale, life.scaled) if told else ""
             screen.note(told or f"node {node} joins job {order.job}", "yellow" if told else "")
@@ -177,6 +175,14 @@ def saving_here(spec: JobSubmitted, job: str) -> str:
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.checkpoint_overhead or spec.keep_best:
         raise UsageError(said, hint="mount here what the other nodes have there; all nodes must see the same folder")
     return f"{said}; a polite stop will leave no last checkpoint"
+
+
+def _prepare_to_join(spec: JobSubmitted, job: str, life: lifecycle.RunLife) -> str:
+    """Check the checkpoint directory of the run that this node joins. Return a warning, or an empty string."""
+    warning = saving_here(spec, job)
+    if not warning and not life.parts:  # The submitting launcher may have died before it wrote the record.
+        record_start(spec, job)
+    return warning
 
 
 def _submission(order: Order, life: lifecycle.RunLife, decision: Begin) -> tuple[JobSubmitted, str]:

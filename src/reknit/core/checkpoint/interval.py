@@ -7,5 +7,5 @@ SHORTEST = 10.0
 
 
 def interval_for_overhead(cost: float, share: float) -> float:
-    """Return the interval in seconds at which checkpoints of ``cost`` seconds take ``share`` of the time; 0 if unset."""
+    """Return the interval at which checkpoints of ``cost`` seconds take ``share`` of the time, or 0 if unset."""
     return max(SHORTEST, round(cost / share, 1)) if share > 0 else 0.0

@@ -53,7 +53,7 @@ def previous_run(life: RunLife, record: RunRecord | None) -> RunRecord | None:
 
 
 def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]) -> str:
-    """Return the run that a command without ``--fresh`` and ``--resume`` resumes, or an empty string to start at step 0.
+    """Return the run that a command without ``--fresh`` and ``--resume`` resumes; empty if it starts at step 0.
 
     ``saved`` holds the IDs of the runs that have checkpoints.
 
