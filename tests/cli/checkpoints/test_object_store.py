@@ -16,6 +16,7 @@ from support.runs.tiny import TINY
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
 import boto3
+import fsspec
 
 from support.servers.object_server import BUCKET, ObjectServer
 
@@ -40,6 +41,7 @@ def server(place: Place, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectServ
         client.delete_object(Bucket=BUCKET, Key=item["Key"])
     client.delete_bucket(Bucket=BUCKET)
     server.close()
+    fsspec.get_filesystem_class("s3").clear_instance_cache()  # A cached client would keep this server's port.
 
 
 def checkpoints(place: Place) -> list[tuple[int, str]]:
@@ -144,7 +146,7 @@ def test_nodes_that_share_no_disk_make_one_checkpoint(place: Place, server: Obje
     common = ("run", "--job", "t", "--nnodes", "2", "--checkpoint-dir", ADDRESS)
     job = place.home / "jobs" / "t"
     first = place.start(*common, "--node", "a", script, "gate", "2")
-    first.until("starting")
+    first.until("waiting for 1 more node")
     to_first = ("--nats", str(job / "endpoint.json"), "--secret-file", str(job / "secret"))
     elsewhere = place.env | {"REKNIT_HOME": f"{place.home}-b"}
     second = place.start(*common, "--node", "b", *to_first, script, "gate", "2", env=elsewhere)
