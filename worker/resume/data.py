@@ -26,7 +26,9 @@ def generators(iterable: object) -> list[torch.Generator]:
     if not isinstance(iterable, DataLoader):
         return []
     owners = iterable, iterable.sampler, getattr(iterable.batch_sampler, "sampler", None)
-    return [found for owner in owners if isinstance(found := getattr(owner, "generator", None), torch.Generator)]
+    found = [getattr(owner, "generator", None) for owner in owners]
+    found.append(getattr(iterable, "synchronized_generator", None))  # Accelerate's loaders shuffle with this one.
+    return [generator for generator in found if isinstance(generator, torch.Generator)]
 
 
 def saves_position(iterable: object) -> bool:

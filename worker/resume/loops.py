@@ -139,7 +139,8 @@ class Loops:
         if self._saved is not None:
             target = self._target.frames[depth]
             self._restore_random(target.at_start)
-            for generator, state in zip(generators, target.generators, strict=True):
+            # A sampler may create its generator when it is first iterated, as Accelerate's seedable sampler does.
+            for generator, state in zip(generators, target.generators, strict=False):
                 generator.set_state(random_state.from_bytes(state))
         return Frame(
             ordinal=ordinal,
