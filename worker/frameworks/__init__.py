@@ -1,1 +1,1 @@
-"""Ring mode adapters for the Trainers of transformers and Lightning."""
+"""Adapters for other training libraries: the ring mode Trainers of transformers and Lightning, and the Horovod API."""

@@ -1,0 +1,50 @@
+"""Scripts for Horovod run with `reknit.horovod`."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+import torch
+
+from support.launcher_comparison import REKNIT_RUN, TIMEOUT, TORCHRUN, assert_kill_changes_nothing, run
+from support.launchers import Place
+
+pytestmark = pytest.mark.timeout(2 * TIMEOUT)
+
+
+def test_elastic_script_matches_torchrun_when_rank_is_killed(place: Place) -> None:
+    """The kill is in the second call of the elastic function, so the restarted ranks must skip the first call."""
+    actual = assert_kill_changes_nothing(place, "horovod_elastic", kill_at=10)
+    assert actual.shown.count("epoch=0 batch=0") == 2, actual.shown
+    assert actual.shown.count("epoch=1 batch=3") == 2, actual.shown
+    assert "RESET" not in actual.shown
+
+
+@pytest.mark.slow
+def test_plain_script_matches_ddp(place: Place) -> None:
+    run(place, TORCHRUN, "horovod_plain", "expected", DDP="1")
+    run(place, REKNIT_RUN, "horovod_plain", "actual")
+    for rank in range(2):
+        actual, expected = (torch.load(place.folder / out / f"weights-{rank}.pt") for out in ("actual", "expected"))
+        torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6)
+
+
+@pytest.mark.slow
+def test_collectives_return_documented_results(place: Place) -> None:
+    run(place, TORCHRUN, "horovod_collectives", "actual")
+
+
+@pytest.mark.slow
+def test_elastic_script_runs_without_launcher(place: Place) -> None:
+    assert "RESULT steps=36 " in run(place, [sys.executable], "horovod_elastic", "actual").shown
+
+
+def test_init_fails_under_horovodrun(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each process would train alone as rank 0."""
+    import reknit.horovod as hvd
+    from reknit.core.errors import UsageError
+
+    monkeypatch.setenv("HOROVOD_SIZE", "2")
+    with pytest.raises(UsageError, match="horovodrun"):
+        hvd.init()

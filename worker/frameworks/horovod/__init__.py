@@ -1,0 +1,1 @@
+"""The API of ``horovod.torch``, implemented with ``torch.distributed`` and ``reknit.State``."""
