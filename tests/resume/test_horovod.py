@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import sys
 
 import pytest
 import torch
 
 from support.launcher_comparison import REKNIT_RUN, TIMEOUT, TORCHRUN, assert_kill_changes_nothing, run
-from support.launchers import Place
+from support.launchers import REKNIT, Place
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
@@ -19,6 +20,17 @@ def test_elastic_script_matches_torchrun_when_rank_is_killed(place: Place) -> No
     assert actual.shown.count("epoch=0 batch=0") == 2, actual.shown
     assert actual.shown.count("epoch=1 batch=3") == 2, actual.shown
     assert "RESET" not in actual.shown
+
+
+@pytest.mark.slow
+def test_elastic_script_calls_reset_callbacks_when_world_size_changes(place: Place) -> None:
+    """Two ranks fail, and one rank resumes from their checkpoint. It needs two steps for each of their steps."""
+    flags = ["--job", "digits", "--checkpoint-dir", "checkpoints", "--checkpoint-every-steps=1", "--max-restarts=0"]
+    run(place, [*REKNIT_RUN, *flags], "horovod_elastic", "actual", code=1, KILL_AT="10")
+    shown = run(place, [*REKNIT, "run", "--nproc-per-node", "1", *flags], "horovod_elastic", "actual").shown
+    (step,) = re.findall(r"resuming after step (\d+)", shown)
+    assert shown.count("RESET size=1") == 1, shown
+    assert f"RESULT steps={36 - int(step)} lr=0.02 " in shown, shown
 
 
 @pytest.mark.slow

@@ -104,7 +104,7 @@ def allreduce(
         return allreduce_(value.clone(), average, name, op, prescale_factor, postscale_factor)
 
     compressed, context = compression.compress(tensor)
-    result: torch.Tensor = compression.decompress(_Collective.apply(compressed, reduce, reduce), context)
+    result: torch.Tensor = compression.decompress(_differentiable(compressed, reduce, reduce), context)
     return result
 
 
@@ -121,8 +121,7 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
         dist.all_gather(parts, padded)
         return torch.cat([part[:length] for part, length in zip(parts, rows, strict=True)])
 
-    result: torch.Tensor = _Collective.apply(tensor, gather, lambda grad: allreduce_(grad.clone()).split(rows)[rank()])
-    return result
+    return _differentiable(tensor, gather, lambda grad: allreduce_(grad.clone()).split(rows)[rank()])
 
 
 @torch.no_grad()
@@ -135,12 +134,11 @@ def broadcast_(tensor: torch.Tensor, root_rank: int, name: str | None = None) ->
 
 def broadcast(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> torch.Tensor:
     """Return the tensor of ``root_rank``. That rank receives the average of the gradients."""
-    result: torch.Tensor = _Collective.apply(
+    return _differentiable(
         tensor,
         lambda value: broadcast_(value.clone(), root_rank),
         lambda grad: allreduce_(grad.clone()) * (rank() == root_rank),
     )
-    return result
 
 
 def barrier() -> None:
@@ -164,7 +162,8 @@ def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
 
 def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: int) -> None:
     """Overwrite the tensors of a ``state_dict()``, ``named_parameters()`` or list with the ones of ``root_rank``."""
-    for item in sorted(params.items()) if isinstance(params, Mapping) else params:
+    items: Iterable[Any] = sorted(params.items()) if isinstance(params, Mapping) else params
+    for item in items:
         broadcast_(item[1] if isinstance(item, tuple) else item, root_rank)
 
 
@@ -195,6 +194,9 @@ class _Collective(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, None, None]:
         return ctx.collective(grads[0]), None, None
+
+
+_differentiable: Callable[..., torch.Tensor] = _Collective.apply
 
 
 def _select_op(average: bool | None, op: ReduceOp | None) -> ReduceOp:

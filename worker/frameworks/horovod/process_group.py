@@ -28,7 +28,7 @@ def init() -> None:
                 f"reknit.horovod does not support horovodrun or mpirun, but {variable} is set",
                 hint="start the script with `reknit run --nproc-per-node N` or with torchrun",
             )
-    dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
 
 
 def shutdown() -> None:
