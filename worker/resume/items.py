@@ -96,11 +96,14 @@ class Items:
         return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else None
 
     def weights_digest(self) -> int | None:
-        """Return a digest of this rank's parameters, or ``None`` if there are none."""
+        """Return a digest of this rank's parameters and their gradients, or ``None`` if there are no parameters."""
         parameters = self.parameters()
         hasher = xxhash.xxh3_64()
         for parameter in parameters:
             hasher.update(raw(local(parameter)).data)
+            # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                hasher.update(raw(local(parameter.grad)).data)
         return hasher.intdigest() if parameters else None
 
     def capture(self, extra: Mapping[str, Any]) -> Captured:
