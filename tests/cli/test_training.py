@@ -79,7 +79,7 @@ def test_scale_drain_and_stop_a_job_that_runs(place: Place, training: Command) -
 @pytest.mark.parametrize("spares", ["0", "1"])
 def test_a_polite_stop_leaves_a_checkpoint_of_the_last_step(place: Place, spares: str) -> None:
     script = place.script("tiny.py", TINY)
-    flags = ("--job", "t", "--node", "n", "--nproc-per-node", "2", "--spares", spares)
+    flags = ("--ring", "--job", "t", "--node", "n", "--nproc-per-node", "2", "--spares", spares)
     run = place.start("run", *flags, str(script), "gate", "500")
     run.until("loss ")
     until(lambda: len(members(place)) == 2 + int(spares), "all are there", 90.0)
@@ -273,7 +273,7 @@ def test_resume_says_from_which_run_and_does_not_guess(place: Place) -> None:
 
 def test_a_launcher_that_was_killed_and_the_same_command_again(place: Place) -> None:
     script = str(place.script("tiny.py", TINY))
-    common = ("run", "--job", "t", "--node", "n", "--nproc-per-node", "2", script, "gate", "200")
+    common = ("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "2", script, "gate", "200")
     first = place.start(*common)
     first.until("loss ")
     first.process.kill()
