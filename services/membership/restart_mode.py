@@ -231,6 +231,8 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     failed = [exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected]
     primary = [exit_ for exit_ in failed if not _may_be_secondary(exit_)]
     lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.worker not in attempt.exits]
+    if not lost and not failed:  # A node that was given up has returned, and has stopped its ranks as told.
+        lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.node in attempt.lost]
     # Without an exception, an exit code may be any program's reaction to the loss of a peer.
     if lost and not any(exit_.error is not None for exit_ in primary):
         rank, member = lost[0]

@@ -131,6 +131,15 @@ def test_fixed_size_job_waits_for_a_replacement_and_keeps_ranks_on_their_nodes()
     assert cluster.layout == "ddbbcc"
 
 
+def test_attempt_is_not_completed_when_a_lost_node_returns_and_stops_its_ranks() -> None:
+    cluster = Cluster("ab")
+    cluster.desk.publish(AgentLeft(node="b", reason="no heartbeat"))
+    cluster.stop_others(0, 1)
+    cluster.stop_others(2, 3)
+    assert cluster.end is None
+    assert "node b was lost" in cluster.failures[0].error
+
+
 def test_elastic_job_shrinks_without_waiting_and_grows_without_counting_a_restart() -> None:
     cluster = Cluster("ab", min_nodes=1)
     cluster.desk.publish(AgentLeft(node="b", reason="its agent ended"))

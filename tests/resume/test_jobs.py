@@ -91,6 +91,14 @@ def test_loader_resumes_exactly(place: Place, loader: str) -> None:
     assert "warning" not in node.shown
 
 
+def test_code_around_the_loops_computes_the_same_values_again(place: Place) -> None:
+    script, env = str(Path(SCRIPT).with_name("state_phases.py")), place.env | {"OMP_NUM_THREADS": "1"}
+    plain = subprocess.run([sys.executable, script], cwd=place.folder, env=env, capture_output=True, check=True)
+    node = place.start("run", script, env=env | {"KILL_AT": "16,22,29"})
+    assert result(node) == plain.stdout.decode().strip()
+    assert "3 restarts" in node.shown
+
+
 def test_undeclared_counter_and_inexact_loader_are_reported(place: Place) -> None:
     node = start(place, "ema", LOADER="persistent", UNDECLARED="1", FAULTS="0:5:kill", SNAPSHOT_EVERY="1")
     result(node)
@@ -116,7 +124,9 @@ def test_fsdp_resumes_from_the_other_node_when_a_node_is_lost(place: Place) -> N
 @pytest.mark.parametrize("kind", ["fsdp", pytest.param("ema", marks=slow)])
 def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(place: Place, kind: str) -> None:
     samples = 2400
-    node = start(place, kind, "--nproc-per-node=3", "--node=a", SAMPLES=str(samples), EPOCHS="1", SLOW_UNTIL_SIZE="4")
+    # Batch normalization would reject a last batch of one sample.
+    options = {"SAMPLES": str(samples), "EPOCHS": "1", "SLOW_UNTIL_SIZE": "4", "NORM": "LayerNorm"}
+    node = start(place, kind, "--nproc-per-node=3", "--node=a", **options)
     wait_for_step(place, 3, size=3)
     place.call("drain", "a-2", "--job", "state", within=TIMEOUT)
     wait_for_step(place, 3, size=2)
@@ -125,7 +135,7 @@ def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(place:
 
     assert [record["step"] for record in steps(place)] == list(range(1, len(steps(place)) + 1))
     used = collections.Counter(sample for rank in range(4) for one in steps(place, rank) for sample in one["samples"])
-    assert used == dict.fromkeys(range(samples), 1)
+    assert used == dict.fromkeys(range(samples), 1)  # The remainder is always a multiple of 4, so there is no padding.
     assert "from 3 to 2, and the global batch size from 12 to 8" in node.shown
     assert collections.Counter(line.strip() for line in node.out if "RESIZED" in line) == {
         "RESIZED 3 2": 2,

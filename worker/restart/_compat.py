@@ -1,4 +1,4 @@
-"""Access to torch's flight recorder, which has no public Python API.
+"""Access to torch's flight recorder and to a group's timeout, which have no public Python API.
 
 The recorder keeps the latest collectives of a process. With an untested version of torch the functions return nothing,
 and hangs are only detected by torch's own timeout.
@@ -6,6 +6,7 @@ and hangs are only detected by torch's own timeout.
 
 from __future__ import annotations
 
+import datetime
 import json
 import sys
 from typing import Any
@@ -31,9 +32,22 @@ def oldest_pending_collective() -> tuple[str, str] | None:
     return description, f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else ""
 
 
+def default_group_timeout() -> datetime.timedelta | None:
+    """Return the timeout that the script passed to ``init_process_group``."""
+    if not _is_tested():
+        return None
+    world = sys.modules["torch.distributed"].group.WORLD
+    backends = [world._get_backend(device) for device in world._device_types]  # noqa: SLF001
+    timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends]
+    return max(filter(None, timeouts), default=None)
+
+
+def _is_tested() -> bool:
+    return tuple(int(part) for part in sys.modules["torch"].__version__.split(".")[:2]) in TESTED_VERSIONS
+
+
 def _dumps(*, entries: bool) -> list[dict[str, Any]]:
-    torch = sys.modules["torch"]
-    if tuple(int(part) for part in torch.__version__.split(".")[:2]) not in TESTED_VERSIONS:
+    if not _is_tested():
         return []
-    c10d = torch._C._distributed_c10d  # noqa: SLF001
+    c10d = sys.modules["torch"]._C._distributed_c10d  # noqa: SLF001
     return [json.loads(getattr(c10d, name)(entries, False)) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]

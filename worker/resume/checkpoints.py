@@ -37,7 +37,7 @@ from reknit.core.checkpoint.manifest import (
 )
 from reknit.core.checkpoint.newest import candidates, newest
 from reknit.core.checkpoint.object_store import folder_at
-from reknit.core.checkpoint.restore import read_checkpoint, read_index
+from reknit.core.checkpoint.restore import read_index
 from reknit.core.checkpoint.storage_interface import is_address
 from reknit.core.checkpoint.tensor_layout import Entry, Layout, chunk_count
 from reknit.core.errors import CheckpointError, ReknitError, WireError
@@ -169,12 +169,16 @@ class Checkpoints:
                 pending.missing -= 1
         return False
 
-    def finish(self) -> None:
-        """Wait for the pending checkpoint and commit it. A failure is reported, and training continues."""
+    def finish(self) -> bool:
+        """Wait for the pending checkpoint and commit it. A failure is reported, and training continues.
+
+        Returns:
+            Whether this rank has committed a checkpoint, which only rank 0 does.
+        """
         self.is_writing(wait=True)
         pending, self._pending = self._pending, None
         if pending is None:
-            return
+            return False
         outcomes = self._group.all_gather(
             (pending.files, pending.finite, pending.error), tuple[list[StoredFile], bool, str]
         )
@@ -182,7 +186,7 @@ class Checkpoints:
             with suppress(OSError, ReknitError):
                 self._remove_uncommitted(pending.part.step)
         if self._group.rank != 0:
-            return
+            return False
         error = next((error for *_, error in outcomes if error), "")
         if not error:
             files = sorted((file for files, *_ in outcomes for file in files), key=lambda file: file.number)
@@ -196,6 +200,7 @@ class Checkpoints:
             self._group.report(f"warning: failed to write the checkpoint of step {pending.part.step}: {error}")
             failed = CheckpointFailed(checkpoint=pending.checkpoint, reason=error, step=pending.part.step)
             channel.send(self._agent, channel.CheckpointEnded(failed))
+        return not error
 
     def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
         context, (index, *chunks) = self._context, files
@@ -239,27 +244,33 @@ class Checkpoints:
 
 
 class _CheckpointSource:
-    """Reads the parts of a checkpoint. Only the parts that are needed take memory."""
+    """Reads ranges of a checkpoint's parts from its chunk files."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self.manifest = verify(path)
+        _, index = read_index(path)
         try:
-            stored: _Parts = msgpack_codec.decode(read_index(path)[1].script, _Parts)
+            stored: _Parts = msgpack_codec.decode(index.script, _Parts)
         except WireError:
             raise CheckpointError(f"{path.name} was written in ring mode, and State cannot resume from it") from None
         self.parts: Sequence[Part] = stored.parts
         self._offsets = stored.offsets
-        self._loaded: dict[int, memoryview] = {}
+        self._chunk_bytes = index.chunk_bytes
 
     def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
-        if rank not in self._loaded:
-            whole = Entry("", "uint8", (), self._offsets[rank], self.parts[rank].size)
-            self._loaded[rank] = read_checkpoint(self._path, lambda _: [whole]).memory[whole.offset :]
-        return np.frombuffer(self._loaded[rank], np.uint8, size, offset).copy()
+        data, done = np.empty(size, np.uint8), 0
+        while done < size:
+            chunk, within = divmod(self._offsets[rank] + offset + done, self._chunk_bytes)
+            count = min(size - done, self._chunk_bytes - within)
+            with (self._path / self.manifest.chunks[chunk].file).open("rb") as file:
+                file.seek(within - self._chunk_bytes, os.SEEK_END)  # A header precedes the chunk.
+                file.readinto(data[done : done + count].data)
+            done += count
+        return data
 
     def close(self) -> None:
-        self._loaded.clear()
+        """Do nothing, because no file stays open."""
 
 
 def _sparse_memory(size: int) -> memoryview:

@@ -226,18 +226,17 @@ class Coordinator:
             self._checkpoints.start(written, self._items)
             self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
 
-    def _finish_saving(self) -> None:
+    def _finish_saving(self, message: str = "") -> None:
         self._memory.wait_for_replication()
-        self._checkpoints.finish()
+        if self._checkpoints.finish() and message:
+            self.group.report(message)
         # No rank may exit before rank 0 has committed. A rank that leaves this barrier first can break it for others.
         with suppress(RuntimeError):
             self.group.maximum([0.0])
 
     def _wait_for_signal(self) -> None:
         """Finish saving, then let the agent send its stop signal. A script that handles the signal continues."""
-        self._memory.wait_for_replication()
-        self.group.report(f"saved step {self._step} before stopping")
-        self._finish_saving()
+        self._finish_saving(f"saved step {self._step} before stopping")
         self._stopped = True
         channel.send(self._agent, channel.ReadyToStop())
         while not isinstance(channel.receive(self._agent)[0], channel.SignalSent):

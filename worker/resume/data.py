@@ -7,7 +7,9 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from typing import Any
 
+import numpy as np
 import torch
+import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from .items import has_state_dict
@@ -31,6 +33,20 @@ def generators(iterable: object) -> list[torch.Generator]:
     return [generator for generator in found if isinstance(generator, torch.Generator)]
 
 
+def fingerprint(iterable: object) -> int:
+    """Return a digest of a range or of a list of indices or names, and 0 for other iterables.
+
+    The end of a range is left out, so that a run can be extended.
+    """
+    if isinstance(iterable, np.ndarray | torch.Tensor) and iterable.ndim == 1:
+        iterable = iterable.tolist()
+    if isinstance(iterable, range):
+        iterable = iterable.start, iterable.step
+    if isinstance(iterable, list | tuple) and all(type(item) in (int, str) for item in iterable):
+        return xxhash.xxh3_64_intdigest(ascii(iterable).encode())
+    return 0
+
+
 def saves_position(iterable: object) -> bool:
     """Return whether an iterable saves its own position, as ``StatefulDataLoader`` does."""
     # Accelerate's loaders always have both methods, and say in this attribute whether they work.
@@ -46,6 +62,8 @@ def is_indexed(iterable: object) -> bool:
 
 def resume_warning(iterable: object) -> str:
     """Return why a loader may not resume exactly, or an empty string."""
+    if isinstance(iterable, enumerate | zip):
+        return "it hides the sampler and generators of a loader; pass the loader itself, and declare a counter"
     if not isinstance(iterable, DataLoader) or not iterable.num_workers:
         return ""
     if not iterable.in_order:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import os
 import sys
 from collections.abc import Sequence
@@ -12,6 +13,9 @@ import torch.distributed as dist
 
 from reknit.core import msgpack_codec
 from reknit.core.errors import UsageError
+from reknit.worker.restart._compat import default_group_timeout
+
+_MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
 
 
 class Group:
@@ -29,7 +33,10 @@ class Group:
                 hint="call torch.distributed.init_process_group() before the first state.loop()",
             )
         self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if initialized else (0, 1)
-        self._group: Any = dist.new_group(backend="gloo") if self.size > 1 else None
+        self._group: Any = None
+        if self.size > 1:
+            timeout = max(default_group_timeout() or _MIN_TIMEOUT, _MIN_TIMEOUT)
+            self._group = dist.new_group(backend="gloo", timeout=timeout)
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         """Return the elementwise maximum over all ranks."""

@@ -6,7 +6,7 @@ import collections
 import dataclasses
 import random
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Protocol
 
 import numpy as np
@@ -21,6 +21,8 @@ from reknit.worker.state.serialization import raw
 
 from .snapshot_format import StoredTensor
 
+_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+_MAX_NESTING = 8
 _HINT = (
     "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, arrays, numbers, "
     "strings, and containers of plain values; pass each module or optimizer under a name of its own"
@@ -69,14 +71,28 @@ class Items:
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = values
         self._declared = dict(values)
+        # The script may refer to these directly, so they are restored in place.
+        self._contained = [tensor for item in values.values() for tensor in _contained_tensors(item, 0)]
 
     def modules(self) -> dict[str, nn.Module]:
         """Return the items that are modules."""
         return {name: item for name, item in self.values.items() if isinstance(item, nn.Module)}
 
-    def scalars(self) -> dict[str, Any]:
-        """Return the items that are immutable and cheap to remember."""
-        return {name: item for name, item in self.values.items() if type(item) in (bool, int, float, str)}
+    def small_values(self) -> dict[str, Any]:
+        """Return the scalar items and the states of the generators. They are cheap to record in every iteration."""
+        return {
+            name: _generator_accessors(item)[0]() if isinstance(item, _GENERATORS) else item
+            for name, item in self.values.items()
+            if type(item) in (bool, int, float, str) or isinstance(item, _GENERATORS)
+        }
+
+    def restore_small_values(self, values: Mapping[str, Any]) -> None:
+        """Undo all changes to the items that :meth:`small_values` returned."""
+        for name, value in values.items():
+            if type(value) in (bool, int, float, str):
+                self.values[name] = value
+            elif isinstance(self.values.get(name), _GENERATORS):
+                _generator_accessors(self.values[name])[1](value)
 
     def parameters(self) -> list[torch.Tensor]:
         """Return the parameters of all modules and optimizers, each once."""
@@ -112,7 +128,7 @@ class Items:
         Raises:
             StateError: If a value cannot be serialized. The message names its path.
         """
-        capture = _Capture(self._sharded_tensors)
+        capture = _Capture(self._sharded_tensors, self._contained)
         for name, item in {**self.values, **extra}.items():
             try:
                 capture.add(name, item, is_declared_object=name in self._declared and self._declared[name] is item)
@@ -120,42 +136,39 @@ class Items:
                 raise StateError(f"State cannot save {name}: {error}", hint=_HINT) from None
         return capture.finish(self.parameters())
 
-    def restore(
-        self, coded: Mapping[str, Any], stored: tuple[StoredTensor, ...], reader: TensorReader, *, skip: object = None
-    ) -> None:
-        """Load saved items into the live ones, except into the object ``skip``.
-
-        Raises:
-            StateError: If the saved items do not fit the declared ones.
-        """
-        if missing := [name for name in self._declared if name not in coded]:
+    def check_saved(self, names: Collection[str]) -> None:
+        """Raise a ``StateError`` unless ``names`` includes all declared items."""
+        if missing := [name for name in self._declared if name not in names]:
             raise StateError(
                 f"the saved state has no {', '.join(missing)}",
                 hint="declare the same items as in the run that saved it, or start a new run",
             )
-        for name, (kind, value, *rest) in coded.items():
-            item = self.values.get(name)
-            if item is skip and skip is not None:
-                continue
-            if kind not in ("value", "declared value") and item is None:
-                raise StateError(f"the saved state has the object {name}", hint="pass it to State() before the loop")
-            # A module copies its weights to the device itself, so they need not be there twice.
-            tensor = self.tensor_factory(stored, reader, on_device=kind != "module")
-            if kind == "module":
-                assert item is not None
-                item.load_state_dict(decode(value, tensor))
-                _load_module_extras(item, decode(rest[0], self.tensor_factory(stored, reader)))
-            elif kind == "object":
-                assert item is not None
-                item.load_state_dict(decode(value, tensor))
-            elif kind == "generator":
-                _generator_accessors(item)[1](decode(value, tensor))
-            elif kind == "declared value":
-                self.values[name] = _update_in_place(self._declared[name], decode(value, tensor))
-                if rest:
-                    self.values[name].grad = decode(rest[0], tensor)
-            else:
-                self.values[name] = decode(value, tensor)
+
+    def restore(self, name: str, coded: list[Any], stored: tuple[StoredTensor, ...], reader: TensorReader) -> None:
+        """Load one saved item.
+
+        Raises:
+            StateError: If the script has not created the object to load it into.
+        """
+        kind, value, *rest = coded
+        item: Any = self.values.get(name)
+        if kind not in ("value", "declared value") and item is None:
+            raise StateError(f"the saved state has the object {name}", hint="pass it to State() before the loop")
+        # A module copies its weights to the device itself, so they need not be there twice.
+        tensor = self.tensor_factory(stored, reader, on_device=kind != "module")
+        if kind == "module":
+            item.load_state_dict(decode(value, tensor))
+            _load_module_extras(item, decode(rest[0], self.tensor_factory(stored, reader)))
+        elif kind == "object":
+            item.load_state_dict(decode(value, tensor))
+        elif kind == "generator":
+            _generator_accessors(item)[1](decode(value, tensor))
+        elif kind == "declared value":
+            self.values[name] = _update_in_place(self._declared[name], decode(value, tensor))
+            if rest:
+                self.values[name].grad = decode(rest[0], tensor)
+        else:
+            self.values[name] = decode(value, tensor)
 
     def tensor_factory(
         self, stored: tuple[StoredTensor, ...], reader: TensorReader, *, on_device: bool = True
@@ -174,7 +187,10 @@ class Items:
 
         def tensor(index: int) -> torch.Tensor:
             if index not in created:
-                created[index] = create(stored[index])
+                entry = stored[index]
+                created[index] = create(entry)
+                if 0 <= entry.declared_index < len(self._contained):
+                    created[index] = _update_in_place(self._contained[entry.declared_index], created[index])
             return created[index]
 
         return tensor
@@ -187,8 +203,9 @@ class Items:
 class _Capture:
     """Encodes items and collects their tensors."""
 
-    def __init__(self, sharded_tensors: Callable[[], Iterator[tuple[str, Any]]]) -> None:
+    def __init__(self, sharded_tensors: Callable[[], Iterator[tuple[str, Any]]], contained: list[torch.Tensor]) -> None:
         self._sharded_tensors = sharded_tensors
+        self._declared_indices = {id(tensor): index for index, tensor in enumerate(contained)}
         self._templates: dict[Any, str] = {}
         self._result = Captured()
         self._encode = Encoder(self._take).encode
@@ -203,7 +220,7 @@ class _Capture:
             coded = ["module", self._encode(item.state_dict(), name), self._encode(_module_extras(item), name)]
         elif has_state_dict(item):
             coded = ["object", self._encode(item.state_dict(), name)]
-        elif isinstance(item, torch.Generator | random.Random | np.random.Generator | np.random.RandomState):
+        elif isinstance(item, _GENERATORS):
             coded = ["generator", self._encode(_generator_accessors(item)[0](), name)]
         else:
             self._in_plain_container = not isinstance(item, torch.Tensor)
@@ -222,8 +239,8 @@ class _Capture:
         return self._result
 
     def _take(self, tensor: Any, path: str) -> int:
-        if self._in_plain_container and isinstance(tensor, nn.Parameter):
-            raise StateError(f"{path} is a parameter in a plain container, so a resume would replace it with a copy")
+        if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
+            raise StateError(f"{path} is a parameter in a plain container, where its gradient would not be saved")
         shard = local(tensor)
         check_tensor(shard, path)
         identity = _identity(shard) if shard.numel() else path
@@ -239,6 +256,7 @@ class _Capture:
                     shard.device.type,
                     data.nbytes,
                     xxhash.xxh3_64_intdigest(data.data),
+                    declared_index=self._declared_indices.get(id(tensor), -1),
                     **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
                 )
             )
@@ -251,6 +269,14 @@ class _Capture:
         if template is None:
             raise StateError(f"{path} is a DTensor, and no declared module has one with the same mesh and placements")
         return {"global_shape": tuple(tensor.shape), "global_offset": _shard_offset(tensor), "sharded_like": template}
+
+
+def _contained_tensors(item: Any, depth: int) -> Iterator[torch.Tensor]:
+    if depth and isinstance(item, torch.Tensor):
+        yield item
+    elif isinstance(item, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:
+        for element in item.values() if isinstance(item, dict) else item:
+            yield from _contained_tensors(element, depth + 1)
 
 
 def _identity(tensor: torch.Tensor) -> tuple[Any, ...]:

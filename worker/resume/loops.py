@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -24,6 +25,9 @@ from .snapshot_format import LOOPS
 
 _END = object()
 
+_Moment = tuple[bytes, dict[str, Any]]
+"""The encoded state of the global generators, and the small items, at one point of the script."""
+
 
 class Frame(msgspec.Struct, kw_only=True):
     """The position of one loop."""
@@ -31,7 +35,7 @@ class Frame(msgspec.Struct, kw_only=True):
     ordinal: int  # The number of loops that began before it in the same iteration of the enclosing loop.
     at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
     generators: list[bytes]  # The loader's own generators at that time.
-    at_iteration: RandomState | None = None  # Before the body of the current iteration.
+    fingerprint: int  # Of the iterable.
     started: int = 0  # Iterations that have begun.
     samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
     samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
@@ -49,8 +53,9 @@ class Position(msgspec.Struct, frozen=True):
 class _Loop:
     iterable: Any
     frame: Frame
-    scalars: dict[str, Any] = dataclasses.field(default_factory=dict)  # Before the body of the current iteration.
-    inner_loops: int = 0  # In the current iteration.
+    at_iteration: _Moment | None = None  # Before the body of the current iteration.
+    inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
+    """For each loop that began in the current iteration, the moment at which it was left."""
 
 
 class Loops:
@@ -66,28 +71,29 @@ class Loops:
         self._items, self._coordinator, self._on_resize = items, coordinator, on_resize
         self._device = items.accelerator()
         self._open: list[_Loop] = []
-        self._outermost_loops = 0
+        self._outermost_loops: list[_Moment | None] = []
+        self._has_undeclared_generator = False
         self._warnings: set[str] = set()
         self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
         self._target = Position([], random_state.capture(self._device))
         self._values: dict[str, Any] = {}
         if self._saved is not None:
             description = self._saved.description
+            items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = decode(description.items[LOOPS][1], items.tensor_factory(description.tensors, self._saved))
 
     def run(self, iterable: Iterable[Any]) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open)
-        if depth:
-            ordinal = self._open[-1].inner_loops
-            self._open[-1].inner_loops += 1
-        else:
-            ordinal = self._outermost_loops
-            self._outermost_loops += 1
+        siblings = self._open[-1].inner_loops if depth else self._outermost_loops
+        ordinal = len(siblings)
+        siblings.append(None)
         if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
             if not depth and not ordinal:
-                self._restore_items()  # The code after this loop must not see the initial weights.
+                self._restore_early()  # The code after this loop must not see the initial weights.
+            siblings[ordinal] = self._values["siblings"][depth][ordinal]
+            self._return_to(siblings[ordinal])
             return
         loop = _Loop(iterable, self._begin_frame(iterable, depth, ordinal))
         self._open.append(loop)
@@ -100,26 +106,30 @@ class Loops:
                 self._coordinator.loop_ended(self._locate)
         finally:
             if loop in self._open:
+                siblings[ordinal] = self._moment()
                 del self._open[depth:]
                 if not depth:
                     self._coordinator.set_looping(looping=False)
 
     def _iterate(self, loop: _Loop, depth: int) -> Iterator[Any]:
         frame = loop.frame
-        self._warn(loop, data.resume_warning(loop.iterable))
+        self._check_iterable(loop, depth)
         iterator, total = self._create_iterator(loop, depth)
         first = True
         while (item := self._next(loop, iterator, check=first)) is not _END:
             frame.started += 1
             if self._saved is not None:
-                self._resume_iteration(depth)
-            frame.at_iteration = random_state.capture(self._device)
-            loop.scalars, loop.inner_loops = self._items.scalars(), 0
+                # The code of this iteration that precedes the saved inner loop runs again.
+                if not self._saved.resized:
+                    self._check_fingerprint(loop, self._target.frames[depth])
+                self._restore_early()
+                self._return_to(self._values["iterations"][depth])
+            loop.at_iteration, loop.inner_loops = self._moment(), []
             yield item
             if loop not in self._open:
                 raise UsageError(
                     "two state.loop() iterators are advanced in turn, but they must be nested or consecutive",
-                    hint="combine the iterables first, as in state.loop(zip(a, b))",
+                    hint="wrap only one of them, or combine them in one dataset",
                 )
             del self._open[depth + 1 :]
             if self._saved is not None:
@@ -146,6 +156,7 @@ class Loops:
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
             generators=[random_state.to_bytes(generator.get_state()) for generator in generators],
+            fingerprint=data.fingerprint(iterable),
             samples_per_step=data.samples_per_step(iterable),
         )
 
@@ -178,6 +189,9 @@ class Loops:
             iterator = data.start_at(iterable, frame.started)
         if innermost:
             self._finish_resume(loop)
+            if not saved.resized:
+                frame.fingerprint = data.fingerprint(iterable)  # A declared list has just been restored.
+                self._check_fingerprint(loop, target)
         return iterator, data.length(iterable)
 
     def _next(self, loop: _Loop, iterator: Iterator[Any], *, check: bool) -> Any:
@@ -196,16 +210,37 @@ class Loops:
             )
         return item
 
-    def _resume_iteration(self, depth: int) -> None:
-        """Prepare to repeat the code of an outer iteration that precedes the saved inner loop."""
-        self._restore_items()
-        self._items.values.update(self._values["scalars"][depth])
-        self._restore_random(self._target.frames[depth].at_iteration)
+    def _check_iterable(self, loop: _Loop, depth: int) -> None:
+        self._warn(loop, data.resume_warning(loop.iterable))
+        declared = {id(item) for item in self._items.values.values()}
+        self._has_undeclared_generator |= any(id(one) not in declared for one in data.generators(loop.iterable))
+        if depth and loop.frame.ordinal and self._has_undeclared_generator:
+            self._warn(loop, "a loader's own generator is saved only while its loop runs; declare it in State")
+
+    def _check_fingerprint(self, loop: _Loop, target: Frame) -> None:
+        if loop.frame.fingerprint != target.fingerprint:
+            raise StateError(
+                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from the saved one",
+                hint="compute it only from constants, declared scalars and random generators that State saves",
+            )
+
+    def _moment(self) -> _Moment:
+        return msgspec.msgpack.encode(random_state.capture(self._device)), self._items.small_values()
+
+    def _return_to(self, moment: _Moment | None) -> None:
+        if moment is not None:
+            self._restore_random(msgspec.msgpack.decode(moment[0], type=RandomState))
+            self._items.restore_small_values(moment[1])
 
     def _finish_resume(self, loop: _Loop) -> None:
         saved, group = self._saved, self._coordinator.group
         assert saved is not None
-        self._restore_items(skip=loop.iterable)
+        for name, coded in saved.description.items.items():
+            # An iterable that saves its position has been loaded already, and would resume in the next epoch again.
+            if name != LOOPS and not (
+                self._items.values.get(name) is loop.iterable and data.saves_position(loop.iterable)
+            ):
+                self._items.restore(name, coded, saved.description.tensors, saved)
         self._restore_random(self._target.random)
         self._saved = None
         saved.close()
@@ -216,22 +251,26 @@ class Loops:
             if self._on_resize is not None:
                 self._on_resize(saved.world_size, group.size)
 
-    def _restore_items(self, *, skip: object = None) -> None:
+    def _restore_early(self) -> None:
+        """Restore the items that fit. The script may still add objects or parameter groups before the saved loop."""
         assert self._saved is not None
         description = self._saved.description
-        coded = {name: item for name, item in description.items.items() if name != LOOPS}
-        self._items.restore(coded, description.tensors, self._saved, skip=skip)
+        for name, coded in description.items.items():
+            if name != LOOPS:
+                with suppress(StateError, ValueError, RuntimeError, KeyError):  # The last restore raises them.
+                    self._items.restore(name, coded, description.tensors, self._saved)
 
-    def _restore_random(self, state: RandomState | None) -> None:
+    def _restore_random(self, state: RandomState) -> None:
         # A new rank keeps its own generators. Otherwise it would draw the same numbers as an existing rank.
-        if state is not None and self._saved is not None and not self._saved.rank_is_new:
+        if self._saved is not None and not self._saved.rank_is_new:
             random_state.restore(state, self._device)
 
     def _locate(self) -> tuple[bytes, Any]:
         position = Position([loop.frame for loop in self._open], random_state.capture(self._device))
         innermost = self._open[-1].iterable
         values = {
-            "scalars": [loop.scalars for loop in self._open],
+            "iterations": [loop.at_iteration for loop in self._open[:-1]],
+            "siblings": [self._outermost_loops, *(loop.inner_loops for loop in self._open[:-1])],
             "iterable": innermost.state_dict() if data.saves_position(innermost) else None,
         }
         return msgpack_codec.encode(position), values

@@ -38,6 +38,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     offset: int = 0  # Within that part.
     global_shape: tuple[int, ...] = ()
     global_offset: tuple[int, ...] = ()
+    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
     sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
 
 

@@ -84,8 +84,8 @@ class State:
         """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
 
         The state is restored when the loop begins, not when ``State`` is created. All ranks must run the same
-        iterations. To number the items, write ``state.loop(enumerate(x))``: ``enumerate(state.loop(x))`` would count
-        from zero again after a restart.
+        iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
+        after a restart.
 
         Raises:
             StateError: After the first step, if an item cannot be serialized. The message names it.

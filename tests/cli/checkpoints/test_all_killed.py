@@ -32,7 +32,7 @@ def test_a_job_whose_workers_are_all_killed_goes_on_from_memory(place: Place) ->
     job = Job(place, "j")
     job.up()
     for node in "ab":
-        job.node(node, "--nnodes", "1:2", "--last-call", "60")
+        job.node(node, "--ring", "--nnodes", "1:2", "--last-call", "60")
     until(lambda: {step.worker for step in job.steps() if step.step > 20} == {"a-0", "b-0"}, "both train", PATIENCE)
     shown = place.call("status", "--job", "j").shown
     assert "in the memory of a, b" in shown, shown

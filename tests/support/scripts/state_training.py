@@ -87,8 +87,9 @@ def whole(tensor):
 
 
 torch.manual_seed(0)
+norm = getattr(nn, option("NORM", "BatchNorm1d"))
 model = nn.Sequential(
-    nn.Linear(16, 128), nn.BatchNorm1d(128), nn.GELU(), nn.Dropout(0.1), nn.Linear(128, 127), nn.Linear(127, 16)
+    nn.Linear(16, 128), norm(128), nn.GELU(), nn.Dropout(0.1), nn.Linear(128, 127), nn.Linear(127, 16)
 )
 critic = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 1)))
 ema = torch.optim.swa_utils.AveragedModel(model)
