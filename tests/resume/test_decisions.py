@@ -13,7 +13,7 @@ from reknit.worker.resume.verification import Comparison, verdict
 MEASURED = Measurements(
     step=7,
     negated_step=-7,
-    last_of_loop=0,
+    postpone=0,
     stop_requested=0,
     writing=0,
     step_seconds=0.01,
@@ -44,7 +44,7 @@ def test_ranks_meet_at_multiples_of_the_intervals() -> None:
 def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     stop = planned(Intervals(), stop_requested=1)
     assert (stop.snapshot, stop.checkpoint, stop.stop) == (True, True, True)
-    postponed = planned(Intervals(), stop_requested=1, last_of_loop=1)
+    postponed = planned(Intervals(), stop_requested=1, postpone=1)
     assert (postponed.snapshot, postponed.stop, postponed.next_meeting) == (False, False, 8)
 
 

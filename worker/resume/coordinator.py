@@ -85,14 +85,13 @@ class Coordinator:
         with suppress(OSError):
             channel.send(self._agent, channel.Looping(looping and not self._stopped))
 
-    def step_completed(self, locate: Locate, *, first: bool, last: bool) -> None:
+    def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
         """Count a step, and do what is due after it.
 
         Args:
             locate: Describes the position of the loops.
             first: Whether the step is the first of its loop. Its duration may differ from that of earlier steps.
-            last: Whether it is the last of its loop. The code after a loop may use the variables of the last
-                iteration, so a snapshot is postponed to a position from which at least one iteration remains.
+            resumable: Whether the script can return to this position. If not, a snapshot is postponed.
         """
         if self._stopped:
             return
@@ -101,13 +100,13 @@ class Coordinator:
         if self._step == self._verdict_step:
             self._report_verdict()
         if first or self._step >= self._next_meeting:
-            self._meet(locate, last=last)
+            self._meet(locate, postpone=not resumable)
 
     def loop_ended(self, locate: Locate) -> None:
         """Write and commit a checkpoint, because an outermost loop has run to its end."""
         if self._stopped:
             return
-        self._measure(last=True)
+        self._measure(postpone=True)
         if self._step < self._verdict_step:
             self._report_verdict()
         self._snapshot(locate, checkpoint=True, loop_ended=True)
@@ -166,7 +165,7 @@ class Coordinator:
         )
         self.group.report(message)
 
-    def _measure(self, *, last: bool) -> schedule.Measurements:
+    def _measure(self, *, postpone: bool) -> schedule.Measurements:
         """Return the maximum of all ranks' measurements."""
         with suppress(BlockingIOError):
             message, _ = channel.receive(self._agent, wait=False)
@@ -176,7 +175,7 @@ class Coordinator:
         ours = schedule.Measurements(
             step=self._step,
             negated_step=-self._step,
-            last_of_loop=last,
+            postpone=postpone,
             stop_requested=self._stop is not None,
             writing=self._checkpoints.is_writing(),
             step_seconds=(now - self._meeting_at) / max(1, self._step - self._meeting_step),
@@ -193,8 +192,8 @@ class Coordinator:
             )
         return measured
 
-    def _meet(self, locate: Locate, *, last: bool) -> None:
-        measured = self._measure(last=last)
+    def _meet(self, locate: Locate, *, postpone: bool) -> None:
+        measured = self._measure(postpone=postpone)
         if self._checkpoints.has_pending and not measured.writing:
             self._checkpoints.finish()
         plan = schedule.plan(

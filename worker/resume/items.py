@@ -78,6 +78,11 @@ class Items:
         """Return the items that are modules."""
         return {name: item for name, item in self.values.items() if isinstance(item, nn.Module)}
 
+    def lacks_optimizer(self) -> bool:
+        """Return whether there are trainable parameters, but no item that could be or contain an optimizer."""
+        others = (item for item in self.values.values() if not isinstance(item, nn.Module))
+        return any(parameter.requires_grad for parameter in self.parameters()) and not any(map(has_state_dict, others))
+
     def small_values(self) -> dict[str, Any]:
         """Return the scalar items and the states of the generators. They are cheap to record in every iteration."""
         return {

@@ -24,6 +24,8 @@ from .random_state import RandomState
 from .snapshot_format import LOOPS
 
 _END = object()
+_STEPS_UNTIL_INNERMOST = 100
+"""After so many steps in a row, a loop stops recording a moment for each iteration, which takes about 0.1 ms."""
 
 _Moment = tuple[bytes, dict[str, Any]]
 """The encoded state of the global generators, and the small items, at one point of the script."""
@@ -74,6 +76,8 @@ class Loops:
         self._outermost_loops: list[_Moment | None] = []
         self._has_undeclared_generator = False
         self._warnings: set[str] = set()
+        if items.lacks_optimizer():
+            coordinator.group.report("warning: State has a trainable model but no optimizer, whose state would be lost")
         self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
         self._target = Position([], random_state.capture(self._device))
         self._values: dict[str, Any] = {}
@@ -92,6 +96,10 @@ class Loops:
         if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
             if not depth and not ordinal:
                 self._restore_early()  # The code after this loop must not see the initial weights.
+                self._coordinator.group.report(
+                    "skipping loops that had ended before the restart, so the variables that they assign are not set; "
+                    "if a plain loop over epochs encloses them, wrap it in state.loop() too"
+                )
             siblings[ordinal] = self._values["siblings"][depth][ordinal]
             self._return_to(siblings[ordinal])
             return
@@ -115,7 +123,7 @@ class Loops:
         frame = loop.frame
         self._check_iterable(loop, depth)
         iterator, total = self._create_iterator(loop, depth)
-        first = True
+        first, steps_in_a_row = True, 0
         while (item := self._next(loop, iterator, check=first)) is not _END:
             frame.started += 1
             if self._saved is not None:
@@ -124,7 +132,8 @@ class Loops:
                     self._check_fingerprint(loop, self._target.frames[depth])
                 self._restore_early()
                 self._return_to(self._values["iterations"][depth])
-            loop.at_iteration, loop.inner_loops = self._moment(), []
+            loop.at_iteration = self._moment() if steps_in_a_row < _STEPS_UNTIL_INNERMOST else None
+            loop.inner_loops = []
             yield item
             if loop not in self._open:
                 raise UsageError(
@@ -135,8 +144,11 @@ class Loops:
             if self._saved is not None:
                 break
             if not loop.inner_loops:
+                # The code after a loop may use the variables of its last iteration, so one iteration must remain.
                 last = total is not None and 1 < total == frame.started
-                self._coordinator.step_completed(self._locate, first=first, last=last)
+                resumable = not last and all(outer.at_iteration is not None for outer in self._open[:-1])
+                self._coordinator.step_completed(self._locate, first=first, resumable=resumable)
+            steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
             first = False
         if self._saved is not None:
             raise StateError(

@@ -29,7 +29,7 @@ class Measurements:
 
     step: float
     negated_step: float  # Its maximum is the smallest step of any rank.
-    last_of_loop: float
+    postpone: float  # The script could not return to this position.
     stop_requested: float
     writing: float  # A checkpoint is being written.
     step_seconds: float
@@ -51,7 +51,7 @@ class Plan:
 def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int) -> Plan:
     """Return the plan for a meeting. The keyword arguments are the steps of the latest snapshot and checkpoint."""
     step = int(measured.step)
-    if measured.last_of_loop:
+    if measured.postpone:
         return Plan(snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1)
     checkpoint = _passed_multiple(step, checkpoint_step, intervals.checkpoint_steps) or (
         0 < intervals.checkpoint_seconds <= measured.since_checkpoint and not measured.writing

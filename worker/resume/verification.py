@@ -26,7 +26,9 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, o
     differing = [(step, rank) for rank, one in enumerate(comparisons) for step in one.differing]
     if differing:
         step, rank = min(differing)
-        causes = ["state that is not declared in State, such as a counter, a random generator or a scheduler"]
+        causes = [
+            "state that is not declared in State, such as an optimizer, a counter, a random generator or a scheduler"
+        ]
         if not deterministic_kernels:
             causes.append("nondeterministic kernels (see torch.use_deterministic_algorithms)")
         if not ordered_reduction:
