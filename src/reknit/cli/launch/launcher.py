@@ -295,7 +295,7 @@ class Launch:
             rest = f"; the ranks on {', '.join(others)} restart when enough nodes are available" if others else ""
             if others and self._plane.ours:
                 rest += " and the broker, which runs on this node, is reachable"
-            limit = f"they have {self._order.here.grace:g} s to save and exit; another Ctrl-C kills them"
+            limit = f"they have {self._order.here.grace:g} s to save and exit; pressing Ctrl-C now kills them"
             self._say(f"{self._asked_by}: stopping the ranks on this node ({limit}){rest}", False)
         elif len(others) >= self._spec.min_nodes:
             self._say(f"{self._asked_by}: this node drains, {', '.join(others)} go on ({within})", False)

@@ -24,7 +24,7 @@ _TOLD_ELSEWHERE = frozenset({"job-failed", "worker-failed", "job-below-min", "ch
 """Alerts that say again what a world's or a checkpoint's line, the worker's own traceback or the summary says."""
 
 MODE_LINES = {
-    "restart": "restart mode: after a failure, all ranks restart and lose the work since the last checkpoint or State snapshot",
+    "restart": "restart mode: after a failure, all ranks restart from the last checkpoint or State snapshot",
     "ring": "ring mode: after a failure, the other workers finish the current step, and no step is lost",
 }
 
