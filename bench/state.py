@@ -5,7 +5,7 @@
 
 Each script runs three times with three ranks: under torchrun, under reknit with kills and a snapshot after every step,
 and under reknit with the default interval. `overhead` is the share of that last run that the slowest rank spent
-between two steps, which includes snapshots, digests and coordination. The exit code is 1 if a target is missed.
+between two steps, which includes snapshots, digests and coordination. Exit status 1 means a missed target.
 """
 
 from __future__ import annotations

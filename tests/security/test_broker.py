@@ -47,7 +47,8 @@ async def may_publish(connection: Connection, subject: str) -> bool:
 async def test_what_a_role_may_do(broker: Broker, keys: Keys, key: str, role: str) -> None:
     async with joined(broker.endpoint), connected(user(broker, keys[key], role)) as mine:
         said = {kind_of(kind) for kind in KINDS if await may_publish(mine, subject_of(JOB, kind))}
-        assert not said & DECISIONS
+        # With `reknit.State`, rank 0 commits the checkpoints and its agent publishes them.
+        assert said & DECISIONS == ({"checkpoint.committed"} if role == "agent" else set())
         assert bool(said) == (role != "reader") == await may_publish(mine, f"reknit.{JOB}.heartbeat.me")
         for kind in ("world.changed", "job.stop", "job.finished", "worker.exited", "node.left"):
             assert (kind in said) == (role == "agent"), kind
@@ -81,7 +82,8 @@ def test_workers_and_agents_may_publish_all_that_their_code_makes() -> None:
     """A new event that is missing in the permissions would be dropped in secured clusters only."""
     root = Path(__file__).parents[2]
     for file in (*root.glob("worker/**/*.py"), *root.glob("src/reknit/cli/**/*.py")):
-        role = "agent" if {"agent", "cli"} & set(file.relative_to(root).parts) else "worker"
+        # The ranks of `reknit.State` hand their events to the agent, which publishes them.
+        role = "agent" if {"agent", "cli", "resume"} & set(file.relative_to(root).parts) else "worker"
         text = file.read_text()
         for node in ast.walk(ast.parse(text if "core.events" in text else "")):
             kind = getattr(events, getattr(node.func, "id", ""), None) if isinstance(node, ast.Call) else None

@@ -18,12 +18,13 @@ _leave: Callable[[], None] | None = None
 _scripts: Any = None
 """The script's own handler; None: it has none."""
 _inside = False
+_pid = 0
 
 
 def take(leave: Callable[[], None]) -> None:
     """Call `leave` on SIGTERM from now on; processes that the script forks end as they would without us."""
-    global _leave  # noqa: PLW0603 - a process has one handler
-    _leave = leave
+    global _leave, _pid  # noqa: PLW0603 - a process has one handler
+    _leave, _pid = leave, os.getpid()
     signal.signal(signal.SIGTERM, _handle)
     os.register_at_fork(after_in_child=_forget)
 
@@ -70,6 +71,10 @@ def spare() -> None:
 def _handle(number: int, frame: FrameType | None) -> None:
     global _inside  # noqa: PLW0603 - as above
     if _inside or _leave is None:  # called by the script's handler, as the one that was there before
+        return
+    if os.getpid() != _pid:  # The signal reached a forked child before its fork handlers had run.
+        _forget()
+        signal.raise_signal(number)
         return
     _inside = True
     try:

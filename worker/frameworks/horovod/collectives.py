@@ -175,7 +175,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, 
     data = broadcast_object(stream.getvalue(), root_rank)
     if rank() != root_rank:
         # Without map_location, every rank would allocate memory on the GPU of the root rank.
-        optimizer.load_state_dict(torch.load(io.BytesIO(data), map_location="cpu", weights_only=False))
+        optimizer.load_state_dict(torch.load(io.BytesIO(data), map_location="cpu", weights_only=True))
 
 
 class _Collective(torch.autograd.Function):
