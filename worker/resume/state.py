@@ -34,7 +34,7 @@ class State:
     ranks. The global random generators and the loop positions are saved automatically. A process has one ``State``.
 
     Args:
-        snapshot_every: Steps between two snapshots. By default, snapshots take at most 3 % of the training time.
+        snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
         ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
             gradients in rank order. Without it, a resumed run can differ by rounding.
         on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after a resume at another world size.
