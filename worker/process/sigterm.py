@@ -23,7 +23,7 @@ _pid = 0
 
 def take(leave: Callable[[], None]) -> None:
     """Call `leave` on SIGTERM from now on; processes that the script forks end as they would without us."""
-    global _leave, _pid  # noqa: PLW0603 - a process has one handler
+    global _leave, _pid
     _leave, _pid = leave, os.getpid()
     signal.signal(signal.SIGTERM, _handle)
     os.register_at_fork(after_in_child=_forget)
