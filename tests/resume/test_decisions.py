@@ -18,6 +18,7 @@ MEASURED = Measurements(
     writing=0,
     step_seconds=0.01,
     snapshot_seconds=1.0,
+    digest_seconds=0.0,
     since_snapshot=5.0,
     since_checkpoint=5.0,
 )
@@ -34,7 +35,7 @@ def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
 
 
 def test_ranks_meet_at_multiples_of_the_intervals() -> None:
-    assert planned(Intervals()).next_meeting == 57
+    assert planned(Intervals()).next_meeting == 107
     assert planned(Intervals(snapshot_steps=4)).next_meeting == 8
     assert planned(Intervals(checkpoint_steps=10)).next_meeting == 10
     assert not planned(Intervals(snapshot_steps=4)).snapshot
@@ -92,3 +93,9 @@ def test_verdict_claims_only_what_was_compared() -> None:
     differs = message(Comparison({}, [5], [7]), Comparison({}, [], [6]))
     assert "after step 6, the weights of rank 1" in differs
     assert "nondeterministic kernels" in differs
+
+
+@pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])
+def test_digest_interval_grows_with_the_cost_of_a_digest(digest_seconds, interval):
+    measured = dataclasses.replace(MEASURED, digest_seconds=digest_seconds)
+    assert plan(Intervals(), measured, snapshot_step=0, checkpoint_step=0).digest_interval == interval

@@ -29,7 +29,6 @@ from .verification import Comparison, verdict
 Locate = Callable[[], tuple[bytes, Any]]
 """Returns the encoded position of the loops, and the plain values that belong to it."""
 
-_DIGEST_SHARE = 0.003  # Of the training time. The first step after a snapshot always gets a digest.
 _DEFAULT_CHECKPOINT_SECONDS = 300.0
 _log = log.get("state")
 
@@ -58,6 +57,7 @@ class Coordinator:
         self._step = self._snapshot_step = self._checkpoint_step = self._meeting_step = self._next_meeting = 0
         self._snapshot_at = self._checkpoint_at = self._meeting_at = time.monotonic()
         self._snapshot_seconds = self._digest_seconds = 0.0
+        self._digest_interval = 1
         self._comparison = Comparison({})
         self._verdict_step = 0
         self._stop: channel.StopRequested | None = None
@@ -145,13 +145,14 @@ class Coordinator:
         return saved
 
     def _record_step(self) -> None:
-        began = time.monotonic()
-        affordable = self._digest_seconds <= (began - self._snapshot_at) * _DIGEST_SHARE
+        # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
+        due = (self._step - self._snapshot_step - 1) % self._digest_interval == 0
         expected = self._step in self._comparison.expected
         digest = None
-        if affordable or expected:
+        if due or expected:
+            began = time.monotonic()
             digest = self._items.weights_digest()
-            self._digest_seconds += time.monotonic() - began
+            self._digest_seconds = time.monotonic() - began
         if expected:
             self._comparison.add(self._step, digest)
         self._memory.record(self._step, digest)
@@ -180,6 +181,7 @@ class Coordinator:
             writing=self._checkpoints.is_writing(),
             step_seconds=(now - self._meeting_at) / max(1, self._step - self._meeting_step),
             snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
+            digest_seconds=self._digest_seconds,
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
         )
@@ -199,6 +201,7 @@ class Coordinator:
         plan = schedule.plan(
             self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
         )
+        self._digest_interval = plan.digest_interval
         if plan.snapshot:
             self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop)
         if plan.stop:
@@ -218,7 +221,7 @@ class Coordinator:
         )
         leaving = self._stop is not None and self._stop.leaving
         written = self._memory.write(self._items.capture({LOOPS: values}), position, header, leaving=leaving)
-        self._snapshot_step, self._snapshot_at, self._digest_seconds = self._step, time.monotonic(), 0.0
+        self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
         self._snapshot_seconds = self._snapshot_at - began
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:

@@ -7,10 +7,12 @@ each calls :func:`plan` with the same arguments.
 from __future__ import annotations
 
 import dataclasses
+import math
 
 SNAPSHOT_SHARE = 0.015
 """The share of the training time that snapshots may take. Digests and meetings have the rest of the 3 % budget."""
-_MEETING_SECONDS = 0.5  # Bounds the time until the ranks notice a request to stop.
+_DIGEST_SHARE = 0.003
+_MEETING_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
 _MAX_STEPS_BETWEEN_MEETINGS = 200
 
 
@@ -34,6 +36,7 @@ class Measurements:
     writing: float  # A checkpoint is being written.
     step_seconds: float
     snapshot_seconds: float  # What a snapshot costs; 0 before the first one.
+    digest_seconds: float  # What a digest of the weights costs.
     since_snapshot: float
     since_checkpoint: float
 
@@ -46,13 +49,17 @@ class Plan:
     checkpoint: bool
     stop: bool
     next_meeting: int  # A step.
+    digest_interval: int
+    """Steps between two digests. All ranks digest the same steps, because each digest delays all of them."""
 
 
 def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int) -> Plan:
     """Return the plan for a meeting. The keyword arguments are the steps of the latest snapshot and checkpoint."""
     step = int(measured.step)
+    step_seconds = max(measured.step_seconds, 1e-9)
+    digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
     if measured.postpone:
-        return Plan(snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1)
+        return Plan(snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1, digest_interval=digest_interval)
     checkpoint = _passed_multiple(step, checkpoint_step, intervals.checkpoint_steps) or (
         0 < intervals.checkpoint_seconds <= measured.since_checkpoint and not measured.writing
     )
@@ -60,12 +67,12 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         snapshot = _passed_multiple(step, snapshot_step, intervals.snapshot_steps) or not measured.snapshot_seconds
     else:
         snapshot = measured.since_snapshot * SNAPSHOT_SHARE >= measured.snapshot_seconds
-    gap = min(max(1, int(_MEETING_SECONDS / max(measured.step_seconds, 1e-9))), _MAX_STEPS_BETWEEN_MEETINGS)
+    gap = min(max(1, int(_MEETING_SECONDS / step_seconds)), _MAX_STEPS_BETWEEN_MEETINGS)
     for interval in (intervals.snapshot_steps, intervals.checkpoint_steps):
         if interval:
             gap = min(gap, interval - step % interval)
     stop = bool(measured.stop_requested)
-    return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap)
+    return Plan(snapshot or checkpoint or stop, checkpoint or stop, stop, step + gap, digest_interval)
 
 
 def _passed_multiple(step: int, previous: int, interval: int) -> bool:
