@@ -14,6 +14,31 @@ from support.launchers import REKNIT, Place
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
 
+def assert_trained(place: Place, shown: str) -> None:
+    """Require that both ranks have the same weights, and that they classify far better than the 10 % of a guess."""
+    first, second = (torch.load(place.folder / "actual" / f"weights-{rank}.pt") for rank in range(2))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    assert float(re.findall(r"RESULT accuracy=(\S+)", shown)[-1]) > 0.5, shown
+
+
+def test_plain_mnist_example_trains(place: Place) -> None:
+    assert_trained(place, run(place, REKNIT_RUN, "horovod_mnist_plain", "actual").shown)
+
+
+def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_killed(place: Place) -> None:
+    """The example resumes an epoch at its first batch, so the warning is correct."""
+    shown = run(place, REKNIT_RUN, "horovod_mnist_elastic", "actual", KILL_AT="18").shown
+    assert_trained(place, shown)
+    assert "from memory" in shown, shown
+    assert "resume differs" in shown, shown
+
+
+@pytest.mark.slow
+def test_elastic_mnist_example_resumes_exactly_with_documented_changes(place: Place) -> None:
+    shown = assert_kill_changes_nothing(place, "horovod_mnist_elastic", kill_at=18, EXACT="1").shown
+    assert "resume verified" in shown, shown
+
+
 def test_elastic_script_matches_torchrun_when_rank_is_killed(place: Place) -> None:
     """The kill is in the second call of the elastic function, so the restarted ranks must skip the first call."""
     actual = assert_kill_changes_nothing(place, "horovod_elastic", kill_at=10)

@@ -163,6 +163,16 @@ def test_interrupt_saves_without_the_broker_and_the_same_command_resumes(place: 
     assert [record["step"] for record in steps(place)] == list(range(1, 361))
 
 
+def test_ctrl_c_reaches_the_script_without_a_traceback_and_the_summary_says_how_to_resume(place: Place) -> None:
+    node = start(place, "ema", "--nproc-per-node=2", EPOCHS="30", SLOW_UNTIL_SIZE="3")
+    wait_for_step(place, 2, size=2)
+    node.signal(signal.SIGINT)
+    assert node.wait(TIMEOUT) == 128 + signal.SIGINT, node.shown
+    assert node.shown.count("KeyboardInterrupt") == 2, node.shown
+    assert "Traceback" not in node.shown
+    assert f"checkpoint at step {len(steps(place))}: the same command with --job state" in node.shown
+
+
 def test_ordered_reduction_agrees_with_stock_ddp_and_rejects_a_second_hook(place: Place) -> None:
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=3"]
     script = Path(SCRIPT).with_name("ordered_reduction.py")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 from collections.abc import Sequence
 from typing import Literal
 
@@ -107,6 +108,9 @@ Message = (
 )  # fmt: skip
 
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.
+
+planned_stop = threading.Event()
+"""Set in a rank that answers ``StopRequested`` at a step boundary, and therefore expects the stop signal."""
 
 
 def set_agent(channel: socket.socket | None) -> None:

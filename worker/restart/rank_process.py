@@ -111,6 +111,8 @@ class _Rank:
             if error is not None and not isinstance(error, SystemExit):
                 with suppress(OSError):
                     channel.send(self._agent, channel.Raised(describe(error)))
+        if isinstance(error, KeyboardInterrupt) and channel.planned_stop.is_set():
+            error.__traceback__ = None  # It would only show where `State` waited. The script's excepthook still runs.
         code = script_runner.report(error)
         del error  # Its traceback keeps the script's objects alive, and they must be finalized.
         # Finalize the interpreter: join threads, run exit handlers, and flush files that the script left open.

@@ -237,6 +237,7 @@ class Coordinator:
         """Finish saving, then let the agent send its stop signal. A script that handles the signal continues."""
         self._finish_saving(f"saved step {self._step} before stopping")
         self._stopped = True
+        channel.planned_stop.set()
         channel.send(self._agent, channel.ReadyToStop())
         while not isinstance(channel.receive(self._agent)[0], channel.SignalSent):
             pass

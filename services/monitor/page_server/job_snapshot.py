@@ -95,6 +95,8 @@ def _run(run: Run, status: Status, *, live: bool) -> Plain:
 def _worker(worker: Plain) -> Plain:
     """One worker; what every one has at each heartbeat (its step, its phase) is told only where it stands out."""
     plain = {name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]}
+    if "rank" in worker:
+        plain.setdefault("note", f"rank {worker['rank']}")
     phase = worker.get("phase")
     if phase is None:
         return plain

@@ -115,7 +115,7 @@ def test_the_last_node_that_is_drained_leaves_a_checkpoint_of_its_last_step(plac
     assert run.wait() == 143, run.shown
     assert "stopped: t: its last node has left: drained" in run.shown
     assert newest(place) == committed(place) > 0
-    assert f"newest checkpoint at step {newest(place)}: the same command with --job t goes on from it" in run.shown
+    assert f"newest checkpoint at step {newest(place)}: the same command with --job t resumes from it" in run.shown
     place.nothing_left()
 
 

@@ -1,7 +1,9 @@
-"""The model and the synthetic images that the Horovod scripts share."""
+"""The model, the synthetic images and the evaluation that the Horovod scripts share."""
+import os
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
+import reknit.horovod as hvd
 
 def images(count, seed):
     generator = torch.Generator().manual_seed(seed)
@@ -12,3 +14,13 @@ def images(count, seed):
 
 def network(*extra):
     return nn.Sequential(nn.Conv2d(1, 4, 3), *extra, nn.ReLU(), nn.Flatten(), nn.Dropout(0.2), nn.Linear(400, 10))
+
+def evaluate(model, loader):
+    """Print the accuracy over all ranks, and save this rank's weights."""
+    model.eval()
+    correct = sum((model(x).argmax(1) == y).sum().item() for x, y in loader)
+    accuracy = hvd.allreduce(torch.tensor(correct / len(loader.sampler)), name="accuracy").item()
+    if hvd.rank() == 0:
+        print(f"RESULT accuracy={accuracy}")
+    os.makedirs(os.environ["OUT"], exist_ok=True)
+    torch.save(model.state_dict(), f"{os.environ['OUT']}/weights-{hvd.rank()}.pt")

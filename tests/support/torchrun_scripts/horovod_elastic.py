@@ -1,4 +1,4 @@
-"""Uses the API of Horovod's elastic MNIST example, and the ElasticSampler of its ImageNet example."""
+"""Uses ElasticSampler, as Horovod's elastic ImageNet example does, and calls the elastic function twice."""
 import os
 import torch
 import torch.nn.functional as F

@@ -1,4 +1,4 @@
-"""Uses the API of Horovod's plain MNIST example. With DDP=1, stock DistributedDataParallel does the same training."""
+"""Uses gradient accumulation, clipping and a scheduler. With DDP=1, stock DistributedDataParallel does the same training."""
 import os
 import torch
 import torch.distributed as dist

@@ -35,7 +35,7 @@ def draw(told: dict[str, Any], screen: Screen, height: int, *, keys: bool = True
     more = f"{counted(len(alerts) - _MOST_ALERTS, 'more alert')}: reknit alerts" if len(alerts) > _MOST_ALERTS else ""
     shown = alerts[:_MOST_ALERTS]
     used = len(lines) + len(parts) + (len(shown) + 2 + bool(more) if shown else 0) + 4
-    parts += [Text(""), _workers(status_lines.workers(told), screen.chosen, max(height - used, 3))]
+    parts += [Text(""), _workers(told, screen.chosen, max(height - used, 3))]
     if shown:
         parts += [Text(""), _table(status_lines.ALERT, shown)]
     if more:
@@ -45,17 +45,18 @@ def draw(told: dict[str, Any], screen: Screen, height: int, *, keys: bool = True
     return Group(*parts)
 
 
-def _workers(rows: Sequence[tuple[object, ...]], chosen: str, height: int) -> RenderableType:
+def _workers(told: dict[str, Any], chosen: str, height: int) -> RenderableType:
+    columns, rows = status_lines.worker_columns(told), status_lines.workers(told)
     if not rows:
         return Text("no worker yet", style="dim")
     if len(rows) <= height:
-        return _table(status_lines.WORKER, rows, chosen)
+        return _table(columns, rows, chosen)
     room = height - 1
     at = next((i for i, row in enumerate(rows) if row[0] == chosen), 0)
     first = min(max(at - room // 2, 0), len(rows) - room)
     seen = rows[first : first + room]
     hidden = Text(f"{first + 1} to {first + len(seen)} of {len(rows)} workers", style="dim")
-    return Group(_table(status_lines.WORKER, seen, chosen), hidden)
+    return Group(_table(columns, seen, chosen), hidden)
 
 
 def _table(columns: Sequence[str], rows: Sequence[tuple[object, ...]], chosen: str = "") -> Table:

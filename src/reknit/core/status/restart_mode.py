@@ -42,7 +42,7 @@ def _world(status: Status, world: WorldChanged, now: float, wall: float) -> Stat
     status = _with_state(status, lost, "lost")
     if world.status == "running":
         idle = {(w.worker, w.incarnation): "" for w in status.workers.values() if w.state == "ready"}
-        ranks = {(member.worker, member.incarnation): f"rank {rank}" for rank, member in enumerate(world.members)}
+        ranks = {(member.worker, member.incarnation): "" for member in world.members}
         status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
     names = tuple(member.worker for member in world.members)
     line = WorldLine(

@@ -42,7 +42,7 @@ def show(told: dict[str, Any]) -> None:
     for name, said in status_lines.about(told):
         output.data(f"{name:<8} {said}")
     for columns, rows in (
-        (status_lines.WORKER, status_lines.workers(told)),
+        (status_lines.worker_columns(told), status_lines.workers(told)),
         (status_lines.ALERT, status_lines.alerts(told)),
     ):
         if rows:

@@ -77,7 +77,12 @@ def _restart_mode(ending: Ending) -> list[tuple[str, Colour]]:
     text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
     if ending.outcome == "completed":
         return [(text, "green")]
-    return [(f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
+    shown: list[tuple[str, Colour]] = [(f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
+    if status.saving.step >= 0:
+        shown.append((f"  {_newest_checkpoint(ending)}", ""))
+    if status.saving.failures:
+        shown.append((f"  {_failed(status.saving)}", "yellow"))
+    return shown
 
 
 def what_next(status: Status, outcome: str) -> list[tuple[str, Colour]]:
@@ -114,9 +119,15 @@ def _facts(ending: Ending) -> list[str]:
     if status.world is not None and status.world.restarts:
         facts.append(counted(status.world.restarts, "restart"))
     if status.saving.step >= 0:
-        goes_on = f": the same command with --job {status.job} goes on from it" if ending.outcome == "stopped" else ""
-        facts.append(f"newest checkpoint at step {status.saving.step}{goes_on}")
+        facts.append(_newest_checkpoint(ending))
     return facts
+
+
+def _newest_checkpoint(ending: Ending) -> str:
+    """Name the newest checkpoint and, if the run was stopped, say how to resume."""
+    status = ending.status
+    hint = f": the same command with --job {status.job} resumes from it" if ending.outcome == "stopped" else ""
+    return f"newest checkpoint at step {status.saving.step}{hint}"
 
 
 def _failure(ending: Ending) -> list[tuple[str, Colour]]:
