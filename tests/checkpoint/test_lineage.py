@@ -9,7 +9,7 @@ import pytest
 from reknit.cli.launch.enter_job import beginning
 from reknit.core.checkpoint.lineage import ancestry, chosen, lines
 from reknit.core.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
-from reknit.core.checkpoint.newest import candidates
+from reknit.core.checkpoint.newest import candidates, newest
 from reknit.core.errors import CheckpointError, UsageError
 from reknit.core.events import JobSubmitted
 from reknit.core.run.resume import RunRecord
@@ -69,11 +69,9 @@ def test_the_newest_line_if_no_other_has_come_further() -> None:
 
 
 def test_where_an_earlier_run_has_come_further_nothing_is_guessed() -> None:
-    with pytest.raises(UsageError, match="it is open which run") as caught:
+    with pytest.raises(UsageError, match="is ambiguous") as caught:
         chosen("j", SHORT_AFTER_LONG, "")
-    assert caught.value.hint == (
-        "name it with --resume-run RUN: run b at step 5 (epoch 1); run a at step 100 (epoch 11)"
-    )
+    assert caught.value.hint == ("name it with --resume RUN: run b at step 5 (epoch 1); run a at step 100 (epoch 11)")
     for run, step in (("a", 100), ("b", 5)):
         line = chosen("j", SHORT_AFTER_LONG, run)
         assert line is not None
@@ -97,6 +95,21 @@ def test_what_takes_the_place_of_a_damaged_one_is_of_the_same_line() -> None:
     assert steps(candidates(listed(told[:3]), run="c", resume=True, after="a")) == [("a", 20), ("a", 10)]
     assert steps(candidates(listed(told[:3]), run="c", resume=True)) == [("b", 5)]
     assert steps(candidates(listed(told), run="b", resume=False)) == [("b", 5)]
+
+
+def test_own_checkpoints_precede_later_ones_of_the_resumed_run() -> None:
+    """Run a keeps training after b has resumed from it, and c resumes from b."""
+    told = listed(saved(("a", 10, ""), ("b", 20, "a-10"), ("a", 90, "a-10")))
+    assert steps(candidates(told, run="b", resume=True, after="a"))[0] == ("b", 20)
+    assert steps(candidates(told, run="c", resume=True, after="b"))[0] == ("b", 20)
+    assert steps(candidates(told, run="a")) == [("a", 90), ("a", 10)]
+
+
+def test_resumed_run_fails_when_its_checkpoints_were_deleted(tmp_path: Path) -> None:
+    where = place(tmp_path, saved(("b", 20, "a-10")))
+    with pytest.raises(CheckpointError):
+        newest(where, "j", str, run="c", resume=True, after="a")
+    assert newest(where, "j", str, run="c") == (None, ())
 
 
 def test_what_cannot_be_read_is_named_if_it_may_be_the_newest() -> None:
@@ -124,7 +137,7 @@ def test_the_submission_names_the_run_that_it_goes_on_from(tmp_path: Path) -> No
     assert told == "it goes on from run c at step 40 (epoch 5), checkpoint c-40"
     anew, told = beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")
     assert not anew.resume_run
-    assert told == "it begins at step 0; with --resume it would go on from the checkpoint of step 40"
+    assert told == "it begins at step 0; with --resume latest it would go on from the checkpoint of step 40"
 
 
 def test_a_run_that_was_not_completed_is_gone_on_with_unless_it_has_no_checkpoint(tmp_path: Path) -> None:
@@ -133,7 +146,7 @@ def test_a_run_that_was_not_completed_is_gone_on_with_unless_it_has_no_checkpoin
     settled, told = beginning(spec, "j", RunRecord(run="a", script="s.py"), automatic=True)
     assert (settled.resume, settled.resume_run) == (True, "a"), "its own line, though that of another run is newer"
     assert told.startswith("the run before was not completed: it goes on from run a at step 100")
-    assert told.endswith("--fresh begins anew")
+    assert told.endswith("--resume never starts at step 0")
     unsaved = RunRecord(run="x", script="s.py", resume_run="a", first_run="first")
     settled = beginning(spec, "j", unsaved, automatic=True)[0]
     assert (settled.resume_run, settled.first_run) == ("a", "first")
@@ -151,11 +164,11 @@ def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(tmp
 
 def test_nothing_is_submitted_while_it_is_open_from_where(tmp_path: Path) -> None:
     where = place(tmp_path, SHORT_AFTER_LONG)
-    with pytest.raises(UsageError, match="it is open which run"):
+    with pytest.raises(UsageError, match="is ambiguous"):
         beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j")
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True, resume_run="a")
     assert beginning(spec, "j")[1] == "it goes on from run a at step 100 (epoch 11), checkpoint a-100"
-    assert "--resume-run RUN" in beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")[1]
+    assert "--resume RUN" in beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")[1]
 
 
 def test_a_manifest_that_cannot_be_read_is_named(tmp_path: Path) -> None:

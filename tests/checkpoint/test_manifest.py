@@ -219,7 +219,7 @@ def test_all_of_a_line_damaged_is_an_error_though_another_line_is_whole(tmp_path
     flip(save(tmp_path, 10, run="new"))
     with pytest.raises(CheckpointError, match="step-00000010") as caught:
         newest_verified(tmp_path, JOB)
-    assert "--resume-run" in caught.value.hint
+    assert "--resume RUN" in caught.value.hint
     for find in (newest_verified, newest_state):
         with pytest.raises(CheckpointError):
             find(tmp_path, JOB, run="next", resume=True, after="new")

@@ -177,16 +177,16 @@ def test_more_epochs_and_other_batches(place: Place) -> None:
     def train(*args: str, code: int = 0) -> str:
         return place.call("run", "--job", "m", "--node", "n", *args, code=code).shown
 
-    nothing = train("--resume", script, "2", "10", code=2)
+    nothing = train("--resume", "latest", script, "2", "10", code=2)
     assert "there is nothing to resume" in nothing
     train(script, "2", "10")
-    more = train("--resume", "--nproc-per-node", "3", script, "4", "10")
+    more = train("--resume", "latest", "--nproc-per-node", "3", script, "4", "10")
     assert re.findall(r"AT (\d+) (\d+)", more)[0] == ("12", "24")
     assert "cycle goes on with total_steps=24, not total_steps=12" in more
-    smaller = train("--resume", "--nproc-per-node", "2", script, "8", "5")
+    smaller = train("--resume", "latest", "--nproc-per-node", "2", script, "8", "5")
     assert re.findall(r"AT (\d+) (\d+)", smaller)[0] == ("48", "96"), smaller
     assert place.json("ledger", "verify", "--job", "m")["ok"]
-    other = train("--resume", script, "2", "10", code=1)
+    other = train("--resume", "latest", script, "2", "10", code=1)
     assert "has 96 steps" in other
 
 

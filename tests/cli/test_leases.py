@@ -61,7 +61,7 @@ def test_a_shard_that_fails_ends_the_job_last_and_is_all_that_the_next_run_does(
     place.script("s.py", SCRIPT.replace('"f4" and wrong == "raise"', '"f99"'))
     before = {file.name: file.read_text() for file in out.iterdir()}
     again = place.call(*command)
-    assert "reknit: lease files goes on: 9 of 10 shards were done by a run before; --fresh does all anew" in again.err
+    assert "reknit: lease files goes on: 9 of 10 shards were done by a run before; --resume never" in again.err
     assert [file.name for file in out.iterdir() if file.read_text() != before[file.name]] == ["f4"]
 
 

@@ -92,7 +92,7 @@ def test_a_polite_stop_leaves_a_checkpoint_of_the_last_step(place: Place, spares
     assert not place.json("alerts", "--job", "t"), "nothing has failed"
     anew = place.start("run", *flags, str(script), "gate", "500")
     anew.until(f"it goes on from run {last['run']} at step {last['step']}")
-    anew.until("--fresh begins anew")
+    anew.until("--resume never starts at step 0")
     anew.signal(signal.SIGINT)
     anew.wait()
 
@@ -249,12 +249,12 @@ def test_resume_says_from_which_run_and_does_not_guess(place: Place) -> None:
     second, early = newest()
     assert (second != first, early < at) == (True, True)
 
-    refused = train("--resume", epochs=11, code=2)
+    refused = train("--resume", "latest", epochs=11, code=2)
     assert f"run {second} at step {early}" in refused
     assert f"run {first} at step {at}" in refused
     assert newest() == (second, early), "nothing has begun"
 
-    resumed = train("--resume-run", first, epochs=15)
+    resumed = train("--resume", first, epochs=15)
     assert f"it goes on from run {first} at step {at}" in resumed
     assert re.search(r"taken by \d workers?, now \d workers?", resumed)
     assert f"(step {at}, of run {first})" in resumed
@@ -268,7 +268,7 @@ def test_resume_says_from_which_run_and_does_not_guess(place: Place) -> None:
     # the line that has come furthest is now the newest one too: nothing is open any more
     third, later = newest()
     assert (third not in (first, second), later > at) == (True, True)
-    assert f"(step {later}, of run {third})" in train("--resume", epochs=16)
+    assert f"(step {later}, of run {third})" in train("--resume", "latest", epochs=16)
 
 
 def test_a_launcher_that_was_killed_and_the_same_command_again(place: Place) -> None:
@@ -320,14 +320,14 @@ def test_a_script_that_fails_alike_every_time_is_told_once_and_no_node_is_blamed
 
 
 def test_a_node_that_joins_takes_what_the_submission_says_of_resuming(place: Place, training: Command) -> None:
-    """The run was begun afresh: who joins it with --resume must not restore it from an older run's checkpoint."""
+    """A node that joins a run with `--resume latest` must not restore an older run's checkpoint."""
     place.call("stop", "--job", "t")
     training.wait()
     script = str(place.folder / "tiny.py")
     common = ("run", "--job", "t", "--nnodes", "1:2", "--node")
-    first = place.start(*common, "a", "--fresh", script, "gate", "500")
+    first = place.start(*common, "a", "--resume", "never", script, "gate", "500")
     first.until("loss ")
-    second = place.start(*common, "b", "--resume", script, "gate", "500")
+    second = place.start(*common, "b", "--resume", "latest", script, "gate", "500")
     second.until("node b joins job t")
     agents: dict[str, child_process_env.AgentContext] = {}
 

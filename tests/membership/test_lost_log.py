@@ -42,6 +42,7 @@ def test_the_next_death_is_one_world_and_the_others_stay(service: bool) -> None:
     town.run(3.0)
     assert sorted(town.members) == ["a-0", "c-0"]
     assert town.world.generation == before.generation + 1
+    assert town.world.first_generation == before.generation
     town.register("b-0", incarnation=2)
     town.run(5.0)
     assert sorted(town.members) == ["a-0", "b-0", "c-0"], "and a new one comes in beside those that stayed"

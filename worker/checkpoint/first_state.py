@@ -149,7 +149,9 @@ class Origin:
             if found.manifest.terms is not None and course_of(found.manifest.terms).steps != self._course.steps:
                 schedules.lengthen(found.manifest.step, step)
             self._flat.commit_buffers()
-        if found is not None or done or shared.generation > 1:
+        # A restart from step 0 is published too, because it voids the steps that earlier generations have committed.
+        restarted = shared.world is None or shared.generation > shared.world.first_generation
+        if found is not None or done or restarted:
             shared.outlet.post(
                 CheckpointRestored(
                     run=context.run,

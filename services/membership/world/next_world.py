@@ -222,4 +222,12 @@ def _world(
         restarts=record.restarts,
         planned=is_planned(record, verdict, status),
         apart=apart,
+        first_generation=_first_generation(record.world, record.generation + 1),
     )
+
+
+def _first_generation(previous: WorldChanged | None, generation: int) -> int:
+    """Return the first generation in which the run was running, or ``generation`` if it has only been paused so far."""
+    if previous is None or (previous.status == "paused" and previous.first_generation == previous.generation):
+        return generation
+    return previous.first_generation

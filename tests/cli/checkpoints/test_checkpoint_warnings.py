@@ -94,7 +94,7 @@ def restored(step: int) -> CheckpointRestored:
         (
             (restored(40), over(50, "stopped")),
             "stopped",
-            "no checkpoint was written: --resume goes on from step 40 again",
+            "no checkpoint was written: --resume latest goes on from step 40 again",
         ),
         ((restored(40), over(40, "stopped")), "stopped", ""),
         ((asked("a"), failed("a", f"{MAKES_WAY} 60"), asked("b"), committed("b", 50), over(50)), "stopped", ""),

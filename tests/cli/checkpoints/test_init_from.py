@@ -74,7 +74,7 @@ def test_a_run_that_goes_on_needs_the_file_no_more(place: Place) -> None:
     weights = place.folder / "w.pt"
     assert (submitted["init_from"], len(submitted["init_digest"])) == (str(weights), 32)
     weights.unlink()
-    resumed = place.call(*RUN, "--resume", "train.py", "3", "ring3.pt")
+    resumed = place.call(*RUN, "--resume", "latest", "train.py", "3", "ring3.pt")
     assert "began with" not in resumed.shown
     alone(place, "3")
     assert same(place, "3")

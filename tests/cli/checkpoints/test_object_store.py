@@ -74,7 +74,7 @@ def test_another_machine_goes_on_from_the_store(place: Place, server: ObjectServ
     assert "newest checkpoint at step 16" in said
     assert checkpoints(place)[0] == (16, "uploaded and here")
     shutil.rmtree(place.home)  # another machine, which has nothing
-    said = train(place, 8, "--resume")
+    said = train(place, 8, "--resume", "latest")
     assert "restored from checkpoint" in said
     assert "(step 16" in said
     assert "newest checkpoint at step 32" in said
@@ -97,7 +97,7 @@ def test_same_command_resumes_from_the_store_when_the_state_directory_is_empty(
     shutil.rmtree(place.home)
     refused = train(place, 101, *flags, code=2)
     assert "different argument 2 of the script: '100' there, '101' here" in refused
-    assert "add --resume" in refused
+    assert "add --resume latest" in refused
 
     assert f"restored from checkpoint {saved.checkpoint} (step {saved.step}" in train(place, 100, *flags)
     last = list_manifests(folder_at(ADDRESS), "t")[0].manifest
@@ -156,6 +156,6 @@ def test_nodes_that_share_no_disk_make_one_checkpoint(place: Place, server: Obje
     assert newest is not None
     assert {chunk.worker for chunk in newest.chunks} == {"a-0", "b-0"}
     on_third = place.env | {"REKNIT_HOME": f"{place.home}-c"}
-    argv = ("run", "--job", "t", "--resume", "--checkpoint-dir", ADDRESS, script, "gate", "3")
+    argv = ("run", "--job", "t", "--resume", "latest", "--checkpoint-dir", ADDRESS, script, "gate", "3")
     said = place.call(*argv, env=on_third, within=120.0).shown
     assert f"restored from checkpoint {newest.checkpoint} (step {newest.step}" in said

@@ -1,15 +1,17 @@
-"""The same command resumes a job's unfinished run in restart mode. For ring mode, see test_object_store.py."""
+"""The same command resumes a job's unfinished run. For object stores, see test_object_store.py."""
 
 from __future__ import annotations
 
 import json
 import shutil
+import signal
 from typing import Any
 
 import pytest
 
-from reknit.core.checkpoint.manifest import Manifest, StoredFile, write_manifest
+from reknit.core.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
 from support.launchers import WITHOUT_TORCH, Command, Place
+from support.runs.tiny import TINY
 
 pytestmark = pytest.mark.timeout(240)
 SCRIPT = """
@@ -56,10 +58,10 @@ def test_same_command_resumes_and_different_arguments_need_an_override(place: Pl
         shutil.rmtree(place.home)
     refused = start(place, "--job", "t", "plain.py", "b")
     assert refused.wait() == 2
-    assert "add --resume to resume that run with this command, add --fresh" in refused.shown
+    assert "add --resume latest to resume that run with this command, add --resume never" in refused.shown
     assert interrupt(place, "--job", "t", "plain.py", "a")["resume_run"] == first["run"]
-    assert interrupt(place, "--job", "t", "--resume", "plain.py", "b")["resume_run"] == first["run"]
-    assert interrupt(place, "--job", "t", "--fresh", "plain.py", "b")["resume_run"] == ""
+    assert interrupt(place, "--job", "t", "--resume", "latest", "plain.py", "b")["resume_run"] == first["run"]
+    assert interrupt(place, "--job", "t", "--resume", "never", "plain.py", "b")["resume_run"] == ""
 
 
 def test_first_machine_resumes_the_run_of_the_second_machine(place: Place) -> None:
@@ -69,17 +71,48 @@ def test_first_machine_resumes_the_run_of_the_second_machine(place: Place) -> No
     assert (third["resume_run"], third["first_run"]) == (second["run"], first["run"])
 
 
+@pytest.mark.slow
+def test_simultaneous_launches_write_and_resume_separate_runs(place: Place) -> None:
+    """The second launch resumes the first one's run while that is still training. The first one commits last."""
+    place.script("tiny.py", TINY)
+
+    def launch(home: str) -> Command:
+        flags = ("--job", "t", "--checkpoint-dir", "saved", "--checkpoint-every-steps", "10", "--keep", "10000")
+        env = place.env | {"REKNIT_HOME": f"{place.home}{home}"}
+        command = place.start("run", *flags, "tiny.py", "gate", "100000", env=env)
+        command.until("written: ", 120.0)
+        return command
+
+    first = launch("")
+    first_run = record(place)["run"]
+    assert "checkpoint.restored" not in {row["event"]["kind"] for row in place.json("events", "--job", "t")}
+    second = launch("-b")
+    second_run = record(place)["run"]
+    assert second_run != first_run == record(place)["resume_run"]
+    for command in (second, first):
+        command.process.send_signal(signal.SIGINT)
+        command.wait()
+
+    saved = [item.manifest for item in list_manifests(place.folder / "saved", "t") if item.manifest is not None]
+    assert saved[0].run == first_run
+    for command, run in ((first, first_run), (second, second_run)):
+        written = [line for line in command.shown.splitlines() if "written: " in line]
+        assert all(run in line for line in written), command.shown
+    latest = next(manifest for manifest in saved if manifest.run == second_run)
+    assert f"restored from checkpoint {latest.checkpoint} " in launch("-c").shown
+
+
 def test_run_is_new_without_job_flag(place: Place) -> None:
     interrupt(place, "--rdzv-id", "t", "plain.py", step=5)
     assert interrupt(place, "--rdzv-id", "t", "plain.py")["resume_run"] == ""
 
 
-def test_damaged_record_is_an_error_unless_fresh_is_given(place: Place) -> None:
+def test_damaged_record_is_an_error_unless_resume_never_is_given(place: Place) -> None:
     (place.folder / "saved/t").mkdir(parents=True)
     (place.folder / "saved/t/run.json").write_text("{")
     place.open("gate")
     refused = start(place, "--job", "t", "plain.py")
     assert refused.wait() != 0
     assert "failed to read the record of the job's latest run" in refused.shown
-    assert start(place, "--job", "t", "--fresh", "plain.py").wait() == 0
+    assert start(place, "--job", "t", "--resume", "never", "plain.py").wait() == 0
     assert record(place)["completed"]

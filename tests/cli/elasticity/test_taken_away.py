@@ -66,7 +66,7 @@ def test_a_job_that_is_taken_away_goes_on_and_who_comes_too_late_is_told(place: 
     assert place.json("status", "--all")[0]["ended"].startswith("interrupted at step ")
     give(job, "ab", "2:3")
     goes_on(job, "ab", at, count)
-    assert any("--fresh begins anew" in launcher.shown for launcher in job.launchers.values())
+    assert any("--resume never starts at step 0" in launcher.shown for launcher in job.launchers.values())
     job.go()
     assert [launcher.wait(PATIENCE) for launcher in job.launchers.values()] == [0, 0]
     assert job.check() == job.total

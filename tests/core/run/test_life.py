@@ -83,7 +83,7 @@ def test_phases() -> None:
     [
         ((), {}, Begin(spec("r9"), 0)),
         ((), {"mine": FRESH}, Begin(FRESH, 0)),
-        # begun, or going on: whoever comes takes part, also if its command says --fresh as that of all nodes does
+        # A node joins a running job even with `--resume never`, because all nodes have the same command.
         (BEGUN, {"alive": "a"}, Join(spec(max_nodes=4), "n", interrupted=False)),
         (BEGUN, {"alive": "a", "mine": FRESH}, Join(spec(max_nodes=4), "n", interrupted=False)),
         (BEGUN, {"alive": "a", "mine": RESUMES}, Join(spec(max_nodes=4), "n", interrupted=False)),
@@ -139,7 +139,7 @@ def test_the_newest_wish_for_a_number_of_workers_holds(scaled: int, nproc: int, 
 
 
 def test_a_command_that_the_platform_repeats_is_obeyed_once() -> None:
-    """`--fresh` stands in its manifest: it began the run, and does not begin it again after each interruption."""
+    """`--resume never` in a pod's manifest applies to the first start, and not again after each interruption."""
     run = (spec(fresh=True), joined("a", "uid-1"), left("a"))
     assert isinstance(decision(*run, mine=FRESH, identity="uid-1"), Join)
     assert isinstance(decision(*run, mine=FRESH, identity="uid-2"), Begin)
@@ -150,8 +150,8 @@ def test_a_command_that_the_platform_repeats_is_obeyed_once() -> None:
 def test_an_interrupted_run_of_another_command_is_no_trap() -> None:
     with pytest.raises(UsageError, match="was interrupted and is not finished, with another argument 1") as raised:
         decision(*INTERRUPTED, mine=spec("r9", args=("2",)))
-    assert "--resume goes on" in raised.value.hint
-    assert "--fresh begins anew" in raised.value.hint
+    assert "--resume latest" in raised.value.hint
+    assert "--resume never" in raised.value.hint
 
 
 # -------------------------------------------------------------------------------------------------- what the log tells

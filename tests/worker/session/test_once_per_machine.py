@@ -119,7 +119,7 @@ def test_names_and_chance_are_the_same_for_late_workers_and_after_a_resume(place
     """Also what the script draws without a seed, at its top and around the loop of each step."""
     script = str(place.script("train.py", SCRIPT))
     said: list[str] = []
-    for flags, epochs in (("--checkpoint-every-steps", "40"), "30"), (("--resume",), "32"):
+    for flags, epochs in (("--checkpoint-every-steps", "40"), "30"), (("--resume", "latest"), "32"):
         run = place.start("run", "--job", "t", "--node", "n", "--nproc-per-node", "2", *flags, script, epochs)
         assert run.wait(120.0) == 0, run.shown
         said += run.shown.splitlines()

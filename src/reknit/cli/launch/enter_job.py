@@ -33,7 +33,7 @@ from .run_spec import Order, check_torch_connections
 
 _AGAIN = 0.2
 _CERTAIN = 3.0  # seconds that launchers of an open run get to answer before it is given up
-_ANEW = "--fresh begins anew"
+_ANEW = "--resume never starts at step 0"
 _PATIENCE = 3.0  # seconds after which it is said that another launcher is waited for
 
 
@@ -210,7 +210,7 @@ def beginning(
 
     Args:
         last: The job's previous run.
-        automatic: Resume ``last`` without ``--resume`` if it is unfinished and has a checkpoint.
+        automatic: Resume ``last`` if it is unfinished and has a checkpoint.
     """
     listed = [one for one in list_checkpoints(spec.checkpoint_dir, job) if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
@@ -222,7 +222,7 @@ def beginning(
         if not any(manifest.run == run for manifest in manifests):
             raise CheckpointError(
                 f"failed to resume run {run}: " + "; ".join(one.problem for one in listed if one.manifest is None),
-                hint="repair or remove the damaged checkpoints, or add --fresh to start at step 0",
+                hint="repair or remove the damaged checkpoints, or add --resume never to start at step 0",
             )
         before = chosen(job, manifests, run)
         assert before is not None
@@ -233,7 +233,7 @@ def beginning(
     if line is None and not skipped:
         raise UsageError(
             f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
-            hint="begin it without --resume; a run that was interrupted goes on by itself with the same command",
+            hint="remove --resume; with --job, the same command resumes an unfinished run if there is one",
         )
     if line is None:  # one is there that cannot be read: the workers refuse to begin, and say why
         return spec, ""
@@ -265,11 +265,10 @@ def _passed_over(standing: Sequence[Line]) -> str:
     if not standing:
         return ""
     if len(standing) == 1:
-        return (
-            f"it begins at step 0; with --resume it would go on from the checkpoint of step {standing[0].newest.step}"
-        )
+        step = standing[0].newest.step
+        return f"it begins at step 0; with --resume latest it would go on from the checkpoint of step {step}"
     known = "; ".join(str(line) for line in standing)
-    return f"it begins at step 0; with --resume-run RUN it would go on from an earlier run: {known}"
+    return f"it begins at step 0; with --resume RUN it would go on from an earlier run: {known}"
 
 
 def workers_of(spec: JobSubmitted, nproc: int) -> int:

@@ -200,7 +200,7 @@ class Launch:
             self._seen.heard(received)
         how = "was completed" if end.outcome == "completed" else "has ended"
         said = f"run {end.run} of job {self._order.job} {how} without this node: there is nothing left to do"
-        self._screen.note(f"{said}; --fresh trains anew", "")
+        self._screen.note(f"{said}; --resume never trains again from step 0", "")
         for text, colour in lines(Ending(end.outcome, end.reason, 0.0, self._seen.status, self._seen.failures)):
             self._screen.note(text, colour)
 

@@ -34,7 +34,7 @@ def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
     except (OSError, ValueError, msgspec.ValidationError) as error:
         raise CheckpointError(
             f"failed to read the record of the job's latest run, {path}: {error}",
-            hint="add --resume to resume from the latest checkpoint, or --fresh to start at step 0",
+            hint="add --resume latest to resume from the latest checkpoint, or --resume never to start at step 0",
         ) from error
 
 

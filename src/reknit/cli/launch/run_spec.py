@@ -100,17 +100,16 @@ def order_of(
                 f"{settings.node.host} is no address that another machine can reach",
                 hint="give --host one of this machine's own addresses (`hostname -I` lists them)",
             )
-    if saves.fresh and (saves.resume or saves.resume_run):
-        raise UsageError("--fresh begins anew, --resume goes on: they do not go together", hint="leave one of them out")
-    if (saves.resume or saves.resume_run) and not (flags.job or meeting):
+    resumes = saves.resume not in ("auto", "never")
+    if resumes and not (flags.job or meeting):
         raise UsageError(
             "without a name each run is a job of its own, so there is nothing to resume",
             hint="name the job that has the checkpoints: --job NAME (`reknit status --all` lists those known here)",
         )
-    if saves.init_from and (saves.resume or saves.resume_run):
+    if saves.init_from and resumes:
         raise UsageError(
-            "--init-from begins a new run with other weights: it does not go with --resume",
-            hint="with --resume the run's own go on",
+            f"--init-from cannot be combined with --resume {saves.resume}, which loads the weights from a checkpoint",
+            hint="remove one of the two flags",
         )
     weights = saves.init_from
     if weights and not is_address(weights):
@@ -148,10 +147,10 @@ def order_of(
         stuck_after=wanted.stuck_after,
         hang_alert_after=wanted.hang_alert_after,
         last_call=flags.last_call,
-        fresh=saves.fresh,
+        fresh=saves.resume == "never",
         init_from=weights,
-        resume=saves.resume or bool(saves.resume_run),
-        resume_run=saves.resume_run,
+        resume=resumes,
+        resume_run=saves.resume if resumes and saves.resume != "latest" else "",
         # where arithmetic may differ the weights do, and nothing is wrong with that
         verify_weights=wanted.verify_weights and wanted.numerics == "strict",
         transport=wanted.transport,

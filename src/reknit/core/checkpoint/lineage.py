@@ -74,8 +74,8 @@ def chosen(job: str, manifests: Sequence[Manifest], asked: str) -> Line | None:
     if further:
         said = "; ".join(str(line) for line in (newest, *further))
         raise UsageError(
-            f"it is open which run of job {job!r} --resume means: the newest one has not come as far as an earlier one",
-            hint=f"name it with --resume-run RUN: {said}",
+            f"--resume latest is ambiguous for job {job!r}: an earlier run has trained further than the latest run",
+            hint=f"name it with --resume RUN: {said}",
         )
     return newest
 

@@ -20,6 +20,9 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
 
     Without a `run` it is a new one, that resumes. With `resume` those of the line that it was resumed from count too:
     `after` is the newest run of that line, by default that of the newest checkpoint.
+
+    A run's checkpoints precede those of the runs that it was resumed from, whenever they were committed. An earlier run
+    may still be training under another launcher, and its later checkpoints must not replace this run's progress.
     """
     known = [item for item in listed if not item.foreign]
     manifests = [item.manifest for item in known if item.manifest is not None]
@@ -30,7 +33,11 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
         strangers = not after
         after = after or (manifests[0].run if manifests else run)
         runs = ancestry(manifests, run) | ancestry(manifests, after)
-    return [item for item in known if (of := run_of_listed(item)) in runs or (strangers and of not in written)]
+    usable = [item for item in known if (of := run_of_listed(item)) in runs or (strangers and of not in written)]
+    depth = {one: len(ancestry(manifests, one)) for one in runs}
+    return sorted(
+        usable, key=lambda item: (item.manifest is None, (of := run_of_listed(item)) != run, -depth.get(of, 0))
+    )
 
 
 def newest(
@@ -48,7 +55,7 @@ def newest(
 
     Raises:
         CheckpointError: there are checkpoints, and all are bad: never a silent start from zero, nor from those of
-            another line.
+            another line. Or the run resumes `after`, and no checkpoint is left.
         StoreUnreachable: what lies in the object store is not known, or cannot be had now.
     """
     listed = candidates(list_checkpoints(checkpoint_dir, job), run=run, resume=resume, after=after)
@@ -71,8 +78,14 @@ def newest(
     if skipped:
         raise CheckpointError(
             f"no checkpoint of job {job} can be used: " + "; ".join(skipped),
-            hint="mend or remove the damaged checkpoints, resume another run with --resume-run, "
+            hint="mend or remove the damaged checkpoints, resume another run with --resume RUN, "
             "or start under another job name",
+        )
+    if resume and after:
+        raise CheckpointError(
+            f"failed to resume run {after}: it has no checkpoint in {checkpoint_dir}",
+            hint="check that all nodes share that directory; if another launch of this job has deleted the "
+            "checkpoints, pass --resume latest",
         )
     return None, ()
 

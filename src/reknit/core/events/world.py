@@ -30,6 +30,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     """Those of `removed` that live and were put out because no ring with them could be linked."""
     mode: Literal["restart", "ring"] = "ring"
     """In restart mode, a running world starts an attempt with `members` in rank order, and a paused world stops it."""
+    first_generation: int = 1
+    """In ring mode, no generation of this run before this number was running, so none of them has committed a step."""
 
 
 class TargetsSet(Event, frozen=True, tag="world.targets"):

@@ -33,7 +33,7 @@ def goes_on(before: Leases, now: Leases) -> str:
         for one in progress_of(now)
         if one["done"] and one["lease"] not in before.here
     ]
-    return f"{'; '.join(opened)}; --fresh does all anew" if opened else ""
+    return f"{'; '.join(opened)}; --resume never processes all shards again" if opened else ""
 
 
 def in_short(told: Sequence[dict[str, Any]]) -> list[str]:

@@ -168,7 +168,7 @@ class Begin:
 
     spec: JobSubmitted
     expect_last: int
-    obeyed: bool = False  # The platform repeats a command whose `--fresh` has already been applied.
+    obeyed: bool = False  # The platform repeats a command whose `--resume never` has already been applied.
     gives_up: str = ""  # the open run that is over with it; "": none
 
 
@@ -254,8 +254,8 @@ def _another(job: str, life: RunLife, mine: JobSubmitted, alive: Collection[str]
         )
     return UsageError(
         f"job {job!r} was interrupted and is not finished, with another {different}",
-        hint="--resume goes on from its newest checkpoint with this command, --fresh begins anew at step 0; "
-        "or give another name with --job",
+        hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
+        "or choose another name with --job",
     )
 
 

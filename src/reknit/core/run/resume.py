@@ -53,7 +53,7 @@ def previous_run(life: RunLife, record: RunRecord | None) -> RunRecord | None:
 
 
 def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]) -> str:
-    """Return the run that a command without ``--fresh`` and ``--resume`` resumes; empty if it starts at step 0.
+    """Return the run that a command with ``--resume auto`` resumes; empty if it starts at step 0.
 
     ``saved`` holds the IDs of the runs that have checkpoints.
 
@@ -69,7 +69,7 @@ def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, s
     if run and (difference := first_difference(theirs, command)):
         raise UsageError(
             f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different {difference}",
-            hint="add --resume to resume that run with this command, add --fresh to start at step 0, "
+            hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
             "or choose another name with --job",
         )
     return run

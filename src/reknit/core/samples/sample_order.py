@@ -107,7 +107,7 @@ class Course:
         if self.samples != earlier.samples and not draws:
             raise UsageError(
                 f"the dataset has {self.samples} samples here, and had {earlier.samples} there: another order",
-                hint="go on with the same dataset, or load the weights into a new job (without --resume)",
+                hint="go on with the same dataset, or load the weights into a new job with --init-from",
             )
         if self.seed != earlier.seed:
             raise UsageError(

@@ -103,6 +103,13 @@ def goal_of_metric(value: Any) -> str:
     return said
 
 
+def run_to_resume(value: Any) -> str:
+    """One of `auto`, `latest` and `never`, or the ID of a run."""
+    if not isinstance(value, str) or not re.fullmatch(r"auto|latest|never|\d{8}-\d{6}-[0-9a-f]+", value):
+        raise Unfit("must be auto, latest, never or a run ID from `reknit checkpoints ls`")
+    return value
+
+
 def duration(value: Any) -> float:
     """A length of time in seconds, said as people do: 30s, 10m, 2h, 1d."""
     found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", str(value).strip())

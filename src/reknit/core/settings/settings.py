@@ -300,12 +300,13 @@ class CheckpointSettings:
         "less is better; of others say it, as in max:accuracy.",
         metavar="METRIC",
     )
-    fresh: bool = _setting(False, kinds.yes_or_no, "Start at step 0 instead of resuming the job's unfinished run.")
-    resume: bool = _setting(
-        False,
-        kinds.yes_or_no,
-        "Resume from the job's latest checkpoint even if the command has changed or the run has completed. With --job, "
-        "the same command resumes an unfinished run without this flag.",
+    resume: str = _setting(
+        "auto",
+        kinds.run_to_resume,
+        "Where a new run starts. auto: with --job, the same command resumes the job's unfinished run. latest: resume "
+        "from the job's latest checkpoint, even if the command has changed or the run has completed. never: start at "
+        "step 0. A run ID from `reknit checkpoints ls`: resume from the latest checkpoint of that run.",
+        metavar="auto|latest|never|RUN",
     )
     init_from: str = _setting(
         "",
@@ -313,12 +314,6 @@ class CheckpointSettings:
         "Begin a new run with the weights of a file, the same on all nodes: .safetensors, .pt, a folder of Hugging "
         "Face's or DCP's, a checkpoint's or another job's.",
         metavar="PATH",
-    )
-    resume_run: str = _setting(
-        "",
-        kinds.text,
-        "Resume from the latest checkpoint of the run with this ID. `reknit checkpoints ls` lists the runs.",
-        metavar="RUN",
     )
 
 

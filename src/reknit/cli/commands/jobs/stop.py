@@ -38,7 +38,7 @@ def stop(
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
 ) -> None:
-    """Stop a job: all workers leave at a step boundary, after a last checkpoint, from which --resume goes on."""
+    """Stop a job: all workers leave at a step boundary, after a final checkpoint from which the job can resume."""
     asyncio.run(_stop(options.settings(job=job, nats=nats), reason or "asked by reknit stop", at_once=now, wait=wait))
 
 

@@ -169,5 +169,5 @@ def _failed(saving: Saving) -> str:
 
 def _none(saving: Saving, steps: int) -> str:
     if saving.restored >= 0:
-        return f"no checkpoint was written: --resume goes on from step {saving.restored} again"
+        return f"no checkpoint was written: --resume latest goes on from step {saving.restored} again"
     return f"no checkpoint was written: nothing can go on from the {steps} steps of this run"
