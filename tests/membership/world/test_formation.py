@@ -386,3 +386,21 @@ def test_a_living_agent_without_workers_is_no_lost_node() -> None:
     town.kill("b-0")
     town.run(100.0)
     assert not [e for _, e, _ in town.log if isinstance(e, AgentLeft)]
+
+
+def test_first_generation_is_that_of_the_first_running_world() -> None:
+    """It stays the same when all workers are lost, so that a restart from step 0 is not taken for the first start."""
+    town = Town(min_nodes=2, max_nodes=2)
+    town.register("a-0")
+    town.run(60.0)
+    town.register("b-0")
+    town.until(lambda: bool(town.worlds) and town.world.status == "running")
+    first = town.world.generation
+    assert town.world.first_generation == first > 1
+    town.kill("a-0")
+    town.kill("b-0")
+    town.until(lambda: town.world.status == "paused")
+    town.register("a-0", incarnation=2)
+    town.register("b-0", incarnation=2)
+    town.until(lambda: town.world.status == "running")
+    assert town.world.first_generation == first < town.world.generation
