@@ -15,7 +15,7 @@ import reknit
 
 dist.init_process_group("gloo")
 torch.manual_seed(0)
-x = torch.randn(4800, 16)
+x = torch.randn(1920, 16)
 data = TensorDataset(x, x.sum(1, keepdim=True))
 sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=32, sampler=sampler)

@@ -58,7 +58,7 @@ def test_a_parent_that_was_deleted_still_says_which_run_it_was_of() -> None:
 def test_the_only_line_needs_no_name() -> None:
     line = chosen("j", ONE_LINE, "")
     assert line is not None
-    assert str(line) == "run c at step 40 (epoch 5)"
+    assert str(line) == "run c at step 40"
     assert chosen("j", [], "") is None
 
 
@@ -71,7 +71,7 @@ def test_the_newest_line_if_no_other_has_come_further() -> None:
 def test_where_an_earlier_run_has_come_further_nothing_is_guessed() -> None:
     with pytest.raises(UsageError, match="is ambiguous") as caught:
         chosen("j", SHORT_AFTER_LONG, "")
-    assert caught.value.hint == ("name it with --resume RUN: run b at step 5 (epoch 1); run a at step 100 (epoch 11)")
+    assert caught.value.hint == ("name it with --resume RUN: run b at step 5; run a at step 100")
     for run, step in (("a", 100), ("b", 5)):
         line = chosen("j", SHORT_AFTER_LONG, run)
         assert line is not None
@@ -134,7 +134,7 @@ def test_the_submission_names_the_run_that_it_goes_on_from(tmp_path: Path) -> No
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True)
     settled, told = beginning(spec, "j")
     assert settled.resume_run == "c"
-    assert told == "it goes on from run c at step 40 (epoch 5), checkpoint c-40"
+    assert told == "it goes on from run c at step 40, checkpoint c-40"
     anew, told = beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")
     assert not anew.resume_run
     assert told == "it begins at step 0; with --resume latest it would go on from the checkpoint of step 40"
@@ -167,7 +167,7 @@ def test_nothing_is_submitted_while_it_is_open_from_where(tmp_path: Path) -> Non
     with pytest.raises(UsageError, match="is ambiguous"):
         beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j")
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True, resume_run="a")
-    assert beginning(spec, "j")[1] == "it goes on from run a at step 100 (epoch 11), checkpoint a-100"
+    assert beginning(spec, "j")[1] == "it goes on from run a at step 100, checkpoint a-100"
     assert "--resume RUN" in beginning(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")[1]
 
 

@@ -59,7 +59,9 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     step_seconds = max(measured.step_seconds, 1e-9)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
     if measured.postpone:
-        return Plan(snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1, digest_interval=digest_interval)
+        return Plan(
+            snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1, digest_interval=digest_interval
+        )
     checkpoint = _passed_multiple(step, checkpoint_step, intervals.checkpoint_steps) or (
         0 < intervals.checkpoint_seconds <= measured.since_checkpoint and not measured.writing
     )

@@ -30,7 +30,7 @@ class Line:
 
     def __str__(self) -> str:
         """Say where it stands."""
-        return f"run {self.run} at step {self.newest.step} (epoch {self.newest.epoch + 1})"
+        return f"run {self.run} at step {self.newest.step}"
 
 
 def ancestry(manifests: Iterable[Manifest], run: str) -> frozenset[str]:
