@@ -29,7 +29,7 @@ from job import Job, Log, wait_for
 from offspring import Offspring
 from steplog import Reader, newest, restarted_at
 
-from reknit.core.events import CheckpointRestored, JobFinished, NodePulse, WorkerRegistered, WorkerStarted, WorldChanged
+from reknit.events import CheckpointRestored, JobFinished, NodePulse, WorkerRegistered, WorkerStarted, WorldChanged
 
 BAR_SECONDS = 3.0
 """Seconds to the next step at most."""

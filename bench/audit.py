@@ -29,8 +29,8 @@ import torch
 from job import Job, NotInTime, wait_for
 from offspring import Offspring
 
-from reknit.core.events import WorkerDiverged, WorkerRefused
-from reknit.worker.ring.redundant_computation import EVERY, due
+from reknit.events import WorkerDiverged, WorkerRefused
+from reknit.worker.collective.redundant_computation import EVERY, due
 
 WITHIN = 200
 """Steps in which a faulty worker must be named."""

@@ -20,7 +20,7 @@ import machine
 from job import wait_for
 from offspring import Offspring
 
-from reknit.core.settings.child_process_env import to_env
+from reknit.config.child_process_env import to_env
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
 from support.clusters import Cluster

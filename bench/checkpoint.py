@@ -33,7 +33,7 @@ import psutil
 from job import NAME, SCRIPTS, Job, NotInTime, wait_for
 from offspring import Offspring
 
-from reknit.core.events import CheckpointCommitted
+from reknit.events import CheckpointCommitted
 
 SYSTEMS = ("reknit", "dcp", "torch_save", "safetensors")
 STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0

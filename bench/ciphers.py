@@ -18,8 +18,8 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from reknit.core.security import authority
-from reknit.core.security.key_file import NODE_NAME, Credentials, key_path, read_key, tls_context
+from reknit.security import authority
+from reknit.security.key_file import NODE_NAME, Credentials, key_path, read_key, tls_context
 from reknit.worker.links.encrypted_socket import EncryptedSocket
 from reknit.worker.links.frames import LARGE_PIECE
 

@@ -22,9 +22,9 @@ from typing import Any
 from job import NAME, SCRIPTS
 from offspring import Offspring
 
-from reknit.core.discovery.address import split
-from reknit.core.events import heartbeats
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.config.discovery.address import split
+from reknit.events import heartbeats
 
 BEAT = heartbeats.INTERVAL
 """Seconds between two heartbeats of one member."""

@@ -35,8 +35,8 @@ from job import SCRIPTS, Job, NotInTime, wait_for
 from offspring import Offspring
 from stage import WITHIN, DidNotHappen, Stage
 
-from reknit.core.events import JobFinished, StepsCommitted, WorldChanged
-from reknit.core.samples.exactly_once import verify
+from reknit.events import JobFinished, StepsCommitted, WorldChanged
+from reknit.ledger.exactly_once import verify
 
 RANDOM = 3
 """Histories drawn from seeds, by default."""

@@ -35,9 +35,8 @@ from figures import median_and_max, quantiles
 from job import NAME, Job, Log, wait_for
 from offspring import Offspring
 
-from reknit.core import msgpack_codec
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import (
+from reknit.bus.bus_thread import BusThread
+from reknit.events import (
     AREAS,
     AgentJoined,
     JobSubmitted,
@@ -50,6 +49,7 @@ from reknit.core.events import (
     WorldChanged,
     heartbeats,
 )
+from reknit.runtime import msgpack_codec
 
 RUN = "r1"
 SLOTS = 8000

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from job import NAME, wait_for
 from stage import WITHIN, DidNotHappen, Stage
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointCommitted,
     CheckpointRestored,
     JobScaled,

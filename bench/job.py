@@ -23,13 +23,13 @@ from typing import TypeVar
 from hosts import HERE, Host, Hosts
 from offspring import Offspring
 
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
 from reknit.cli.commands.cluster.up import read_up
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.errors import ControlPlaneUnreachable
-from reknit.core.events import Event
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.core.settings.home import Home, Mark
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import Home, Mark
+from reknit.events import Event
+from reknit.runtime.errors import ControlPlaneUnreachable
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Event)

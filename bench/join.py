@@ -32,9 +32,9 @@ from job import NAME, Job, wait_for
 from offspring import Offspring
 from steplog import Done, Reader, active_at, excess_gap, gaps_over, newest, step_seconds, whole
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import (
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.events import (
     JobScaled,
     RingLinked,
     ShardsPlanned,

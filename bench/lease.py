@@ -29,11 +29,11 @@ from figures import median_and_max
 from job import NAME, Job, NotInTime, wait_for
 from offspring import Offspring
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import LeaseGranted, ShardsReported, WorkerStarted
-from reknit.core.leases import ranges
-from reknit.core.leases.job_leases import Leases, see
-from reknit.core.leases.results import READ, results_of
+from reknit.bus.bus import Received
+from reknit.events import LeaseGranted, ShardsReported, WorkerStarted
+from reknit.leases import ranges
+from reknit.leases.job_leases import Leases, see
+from reknit.leases.results import READ, results_of
 from reknit.worker.state.value_bytes import from_bytes
 
 BAR_MS = 50.0

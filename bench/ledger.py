@@ -26,11 +26,11 @@ from typing import Any
 
 import machine
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.bus.bus import Bus
-from reknit.core.bus.envelope import sealed
-from reknit.core.events import Event, JobSubmitted, Member, StepsCommitted, Terms, WorkerRegistered, WorldChanged
-from reknit.core.samples.micro_batch_assignment import split
+from reknit.bus.bus import Bus
+from reknit.bus.envelope import sealed
+from reknit.events import Event, JobSubmitted, Member, StepsCommitted, Terms, WorkerRegistered, WorldChanged
+from reknit.launcher.broker.nats_server import Broker
+from reknit.sampling.micro_batch_assignment import split
 
 MOST_SECONDS, MOST_MB = 20.0, 64.0
 BATCH = 100

@@ -37,8 +37,8 @@ from membership_scene import NODES, WITHIN, Event, Scene
 from offspring import Offspring
 from system_reknit import stages
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import WorldChanged
+from reknit.bus.bus import Received
+from reknit.events import WorldChanged
 
 BARS = {"kill_worker": 15.0, "kill_agent": 30.0, "silence": 2000.0}
 """Milliseconds: median of the first two, worst of the third."""

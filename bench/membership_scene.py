@@ -15,8 +15,8 @@ from hosts import Hosts
 from job import Job, Log, wait_for
 from offspring import Offspring
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import AgentJoined, WorldChanged
+from reknit.bus.bus import Received
+from reknit.events import AgentJoined, WorldChanged
 
 NODES = 3
 WITHIN = 60.0

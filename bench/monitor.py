@@ -25,8 +25,8 @@ import machine
 from job import Job, Log, NotInTime, wait_for
 from offspring import Offspring
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import Alert, StepsCommitted, WorldChanged
+from reknit.bus.bus import Received
+from reknit.events import Alert, StepsCommitted, WorldChanged
 
 WORKERS = 4
 VICTIM = "n0-1"

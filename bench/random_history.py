@@ -18,13 +18,7 @@ from histories import History
 from job import NAME, wait_for
 from stage import WITHIN, DidNotHappen, Stage
 
-from reknit.core.events import (
-    CheckpointCommitted,
-    CheckpointRestored,
-    DrainAsked,
-    Member,
-    StepsCommitted,
-)
+from reknit.events import CheckpointCommitted, CheckpointRestored, DrainAsked, Member, StepsCommitted
 
 MOST = 5
 """Workers at most."""

@@ -42,9 +42,9 @@ from offspring import Offspring
 from residue import Residue, leaks
 from steplog import Done, Reader
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import JobScaled, Member, RingLinked, StepsCommitted, WorldChanged
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.events import JobScaled, Member, RingLinked, StepsCommitted, WorldChanged
 
 WITHIN = 120.0
 FIXED = 0.040

@@ -22,8 +22,8 @@ import throughput
 from offspring import Offspring
 from system_reknit import Reknit
 
-from reknit.core.security import authority
-from reknit.core.settings.home import Home
+from reknit.config.home import Home
+from reknit.security import authority
 
 LEAST_THROUGHPUT, MOST_RECOVERY = 0.9, 1.5
 

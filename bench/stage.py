@@ -12,10 +12,10 @@ from typing import TypeVar
 
 from job import NAME, Job, Log, wait_for
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import Event, JobScaled, Member, StepsCommitted, TargetsSet, WorldChanged
-from reknit.core.settings.home import Mark
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config.home import Mark
+from reknit.events import Event, JobScaled, Member, StepsCommitted, TargetsSet, WorldChanged
 
 E = TypeVar("E", bound=Event)
 WITHIN = 120.0

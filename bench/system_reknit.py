@@ -19,8 +19,8 @@ from shock import Shock
 from steplog import mended_at, restarted_at
 from system_torchrun import Torchrun, TorchrunImporting
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import (
+from reknit.bus.bus import Received
+from reknit.events import (
     AgentLeft,
     DrainAsked,
     RingBroken,

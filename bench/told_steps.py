@@ -27,7 +27,7 @@ import machine
 from job import Job
 from offspring import Offspring
 
-from reknit.worker.events.step_timeline import LEAST, is_told
+from reknit.worker.ring.step_timeline import LEAST, is_told
 
 MOST = 0.02
 PATIENCE = 150.0

@@ -57,4 +57,4 @@ def _note_arrivals(module):
 
 
 if os.environ.get("BENCH_NOTES"):
-    sys.meta_path.insert(0, _WhenImported("reknit.core.bus.follow", _note_arrivals))
+    sys.meta_path.insert(0, _WhenImported("reknit.bus.follow", _note_arrivals))

@@ -23,9 +23,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from reknit.core import msgpack_codec
-from reknit.core.events import NodePulse, Pulse, WorkerPulse, WorldChanged, heartbeats, kind_of
-from reknit.core.events.subjects import LIVE, ROOT, heartbeat_subject
+from reknit.events import NodePulse, Pulse, WorkerPulse, WorldChanged, heartbeats, kind_of
+from reknit.events.subjects import LIVE, ROOT, heartbeat_subject
+from reknit.runtime import msgpack_codec
 
 TURNS = 50
 """The heartbeats of one interval are spread over so many turns of the loop."""

@@ -16,16 +16,16 @@ from typing import Protocol
 
 import numpy as np
 
-from reknit.core.events import Range
+from reknit.events import Range
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.collective import reduction
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.route import route
+from reknit.worker.collective.step_agreement import Settled, Wishes
 from reknit.worker.links.connect_neighbours import link_next, take_previous
 from reknit.worker.links.link import Link
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.ring import reduction
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.ring.route import route
-from reknit.worker.ring.step_agreement import Settled, Wishes
-from reknit.worker.state.large_buffers import Buffer
 
 SLOTS_EACH = 2
 TILE = 997

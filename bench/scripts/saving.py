@@ -79,7 +79,7 @@ def save(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Fut
 def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> None:
     """Load it, in the same way."""
     if system == "reknit":
-        from reknit.core.checkpoint.restore import read_checkpoint
+        from reknit.checkpoint.restore import read_checkpoint
         from reknit.worker.state import serialization
         from reknit.worker.state.tracked import Tracked
 

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import ray
 
-from reknit.core.security import authority, key_file
-from reknit.core.settings.home import Home
+from reknit.config.home import Home
+from reknit.security import authority, key_file
 
 
 def reknit(*arguments: str) -> list[str]:

@@ -1,6 +1,6 @@
 """`python -m reknit.services.checkpoint`."""
 
-from reknit.core.unused_imports import left_out
+from reknit.runtime.unused_imports import left_out
 
 with left_out():
     from .app import main

@@ -8,16 +8,16 @@ import time
 from functools import cache
 from typing import Any
 
-from reknit.core import log, msgpack_codec, telemetry
-from reknit.core.bus.bus import Bus
-from reknit.core.checkpoint.commit import commit
-from reknit.core.checkpoint.local_copies import note_uploaded, note_whole
-from reknit.core.checkpoint.manifest import Manifest
-from reknit.core.checkpoint.object_store import folder_at
-from reknit.core.checkpoint.storage_interface import is_address
-from reknit.core.errors import CheckpointError, StoreUnreachable
-from reknit.core.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed
-from reknit.core.service.service import Service, run_process, run_service
+from reknit.bus.bus import Bus
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.local_copies import note_uploaded, note_whole
+from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.storage_interface import is_address
+from reknit.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed
+from reknit.runtime import log, msgpack_codec, telemetry
+from reknit.runtime.errors import CheckpointError, StoreUnreachable
+from reknit.service_runner.service import Service, run_process, run_service
 
 from . import disk
 from .decide import Commit, Note, Sweep, decide

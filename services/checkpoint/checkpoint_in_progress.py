@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.checkpoint.manifest import StoredFile
-from reknit.core.events import CheckpointHeld, CheckpointWritten
+from reknit.checkpoint.manifest import StoredFile
+from reknit.events import CheckpointHeld, CheckpointWritten
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

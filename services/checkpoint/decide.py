@@ -11,11 +11,10 @@ from collections.abc import Mapping
 
 import xxhash
 
-from reknit.core import msgpack_codec
-from reknit.core.checkpoint import keep_best
-from reknit.core.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, checkpoint_id
-from reknit.core.checkpoint.storage_interface import is_address
-from reknit.core.events import (
+from reknit.checkpoint import keep_best
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, checkpoint_id
+from reknit.checkpoint.storage_interface import is_address
+from reknit.events import (
     MAKES_WAY,
     CheckpointCommitted,
     CheckpointFailed,
@@ -25,8 +24,9 @@ from reknit.core.events import (
     StepsCommitted,
     WorkerPulse,
 )
-from reknit.core.events.subjects import STRIDE
-from reknit.core.service.reducer_types import Decision, Opening, Out, Told
+from reknit.events.subjects import STRIDE
+from reknit.runtime import msgpack_codec
+from reknit.service_runner.reducer_types import Decision, Opening, Out, Told
 
 from .checkpoint_in_progress import Flight
 from .missing_chunks import (

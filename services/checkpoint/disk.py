@@ -6,17 +6,12 @@ import contextlib
 import dataclasses
 from collections.abc import Collection
 
-from reknit.core.checkpoint.commit import make_durable
-from reknit.core.checkpoint.delete import delete, remove_directory, tidy
-from reknit.core.checkpoint.manifest import (
-    PIN,
-    Manifest,
-    list_manifests,
-    parse_directory,
-)
-from reknit.core.checkpoint.retention import expendable
-from reknit.core.checkpoint.storage_interface import Folder
-from reknit.core.errors import CheckpointError
+from reknit.checkpoint.commit import make_durable
+from reknit.checkpoint.delete import delete, remove_directory, tidy
+from reknit.checkpoint.manifest import PIN, Manifest, list_manifests, parse_directory
+from reknit.checkpoint.retention import expendable
+from reknit.checkpoint.storage_interface import Folder
+from reknit.runtime.errors import CheckpointError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

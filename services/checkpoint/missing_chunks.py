@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from reknit.core.checkpoint.manifest import INDEX_NUMBER, assign, file_numbers
-from reknit.core.wording import some
+from reknit.checkpoint.manifest import INDEX_NUMBER, assign, file_numbers
+from reknit.runtime.wording import some
 
 from .checkpoint_in_progress import Flight
 

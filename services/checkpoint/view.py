@@ -9,8 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.checkpoint import keep_best
-from reknit.core.checkpoint.manifest import (
+from reknit.checkpoint import keep_best
+from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     StoredFile,
     assign,
@@ -18,7 +18,7 @@ from reknit.core.checkpoint.manifest import (
     last_checkpoint_id,
     measured_checkpoint_id,
 )
-from reknit.core.events import (
+from reknit.events import (
     AgentLeft,
     CheckpointCommitted,
     CheckpointDeleted,
@@ -41,8 +41,8 @@ from reknit.core.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.core.run import lifecycle
-from reknit.core.samples.sample_order import Course, known_course
+from reknit.run import lifecycle
+from reknit.sampling.sample_order import Course, known_course
 
 from .checkpoint_in_progress import Flight, contradiction, without
 

@@ -14,12 +14,12 @@ import secrets
 import socket
 from typing import Any
 
-from reknit.core import log
-from reknit.core.background_tasks import Tasks
-from reknit.core.bus.bus import Bus
-from reknit.core.discovery.address import split
-from reknit.core.errors import ReknitError, UsageError
-from reknit.core.service.service import Service, run_process, run_service
+from reknit.bus.bus import Bus
+from reknit.config.discovery.address import split
+from reknit.runtime import log
+from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.errors import ReknitError, UsageError
+from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import DIAL_TIMEOUT, DIALS, Dial, decide
 from .state.view import View

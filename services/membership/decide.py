@@ -11,7 +11,7 @@ import dataclasses
 
 import xxhash
 
-from reknit.core.events import (
+from reknit.events import (
     AgentLeft,
     DrainAsked,
     Event,
@@ -27,7 +27,7 @@ from reknit.core.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.core.service.reducer_types import Decision, Disconnected, Opening, Out, Tick, Told, not_on_the_way
+from reknit.service_runner.reducer_types import Decision, Disconnected, Opening, Out, Tick, Told, not_on_the_way
 
 from . import restart_mode
 from .detection.failure_batching import BURST, CHECK_WAIT, LONGEST_BURST, SETTLE, UNSTABLE_WAIT, relink_wait, removable

@@ -19,7 +19,7 @@ import signal
 from collections.abc import Sequence
 from typing import Literal
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     Event,
@@ -33,9 +33,9 @@ from reknit.core.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.core.run.hangs import find_hang
-from reknit.core.status.explain_exit_status import in_words
-from reknit.core.wording import counted
+from reknit.run.hangs import find_hang
+from reknit.runtime.wording import counted
+from reknit.status.explain_exit_status import in_words
 
 from .detection.evidence_kinds import observe
 from .detection.signs_of_life import is_cut_off, node_is_gone

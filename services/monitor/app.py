@@ -13,14 +13,14 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from reknit.core import log
-from reknit.core.background_tasks import Tasks
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import UsageError
-from reknit.core.service.service import Runner, Service, run_process, run_service
-from reknit.core.settings.child_process_env import ENDPOINT, Endpoint, from_env
-from reknit.core.status.json_report import report
-from reknit.core.status.status import Status
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
+from reknit.runtime import log
+from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.errors import UsageError
+from reknit.service_runner.service import Runner, Service, run_process, run_service
+from reknit.status.json_report import report
+from reknit.status.status import Status
 
 from .decide import decide
 from .http_endpoints import application

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.events import Alert, Event, Pulse
-from reknit.core.service.reducer_types import Decision, Out, Told
-from reknit.core.status.alerts import silenced_until
+from reknit.events import Alert, Event, Pulse
+from reknit.service_runner.reducer_types import Decision, Out, Told
+from reknit.status.alerts import silenced_until
 
 from .alerts.finding import Finding
 from .alerts.lifecycle import weigh

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.samples.step_time_histogram import MOST, bound, class_of
+from reknit.sampling.step_time_histogram import MOST, bound, class_of
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,12 +12,12 @@ from pathlib import Path
 import uvicorn
 from starlette.applications import Starlette
 
-from reknit.core import log
-from reknit.core.bus import timer_coalescing
-from reknit.core.discovery.address import join
-from reknit.core.discovery.address_family import family_of, loopback
-from reknit.core.errors import UsageError
-from reknit.core.settings.home import write_private
+from reknit.bus import timer_coalescing
+from reknit.config.discovery.address import join
+from reknit.config.discovery.address_family import family_of, loopback
+from reknit.config.home import write_private
+from reknit.runtime import log
+from reknit.runtime.errors import UsageError
 
 PORT = "REKNIT_MONITOR_PORT"
 PORT_FILE = "REKNIT_MONITOR_PORT_FILE"

@@ -13,12 +13,12 @@ import signal
 import sys
 import time
 
-from reknit.core import log
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import AnyPulse
-from reknit.core.service.service import run_process, told_of
-from reknit.core.settings.child_process_env import ENDPOINT, Endpoint, from_env
-from reknit.core.status.status import Status
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
+from reknit.events import AnyPulse
+from reknit.runtime import log
+from reknit.service_runner.service import run_process, told_of
+from reknit.status.status import Status
 
 from .http_endpoints import application
 from .http_server import serving

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import TypeVar
 
-from reknit.core.events import (
+from reknit.events import (
     Alert,
     CheckpointCommitted,
     CheckpointFailed,
@@ -16,8 +16,8 @@ from reknit.core.events import (
     WorkerExited,
     WorldChanged,
 )
-from reknit.core.samples.sample_order import known_course
-from reknit.core.status.status import Status
+from reknit.sampling.sample_order import known_course
+from reknit.status.status import Status
 
 from .histogram import Histogram
 

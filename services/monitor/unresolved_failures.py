@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointRestored,
     EvaluationDiffers,
     Event,
@@ -17,7 +17,7 @@ from reknit.core.events import (
     WorkerExited,
     WorkerFailed,
 )
-from reknit.core.status.status import Status
+from reknit.status.status import Status
 
 _BACK = ("active", "spare")
 

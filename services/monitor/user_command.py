@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from reknit.core.settings.child_process_env import ENDPOINT
+from reknit.config.child_process_env import ENDPOINT
 
 _SHOWN = 200  # characters of what a failed command said last
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.events import Alert, AnyPulse, Event, WorkerPulse
-from reknit.core.service.reducer_types import Told
-from reknit.core.status.fold import hear_all, see
-from reknit.core.status.status import Key, Status
+from reknit.events import Alert, AnyPulse, Event, WorkerPulse
+from reknit.service_runner.reducer_types import Told
+from reknit.status.fold import hear_all, see
+from reknit.status.status import Key, Status
 
 from .alerts.lifecycle import Book
 from .history.job_history import History

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.core.service.service import Service, run_process, run_service
+from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import decide
 from .view import View

@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 
 import xxhash
 
-from reknit.core.events import Event, LeaseGranted, NodePulse, Range, ShardsPlanned, WorkerPulse
-from reknit.core.leases import job_leases
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.service.reducer_types import Decision, Out, Tick, Told, not_on_the_way
-from reknit.core.wording import counted
+from reknit.events import Event, LeaseGranted, NodePulse, Range, ShardsPlanned, WorkerPulse
+from reknit.leases import job_leases
+from reknit.runtime.wording import counted
+from reknit.sampling.micro_batch_assignment import split
+from reknit.service_runner.reducer_types import Decision, Out, Tick, Told, not_on_the_way
 
 from . import node_speeds, pace
 from .eligibility import Eligible, eligible_in

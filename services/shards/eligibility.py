@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from reknit.core.events import Member, WorldChanged
+from reknit.events import Member, WorldChanged
 
 from .state_holders import Key, key_of
 

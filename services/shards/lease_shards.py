@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reknit.core.events import Grant, JobFinished, LeaseGranted, Spans
-from reknit.core.leases import ranges
-from reknit.core.leases.job_leases import Leases
-from reknit.core.leases.lease_state import Lease, why_set_aside
-from reknit.core.service.reducer_types import Out
+from reknit.events import Grant, JobFinished, LeaseGranted, Spans
+from reknit.leases import ranges
+from reknit.leases.job_leases import Leases
+from reknit.leases.lease_state import Lease, why_set_aside
+from reknit.service_runner.reducer_types import Out
 
 HOPELESS = 4
 """Failures after which the run fails if no shard was ever done, or is in hand: it is the script, not the shards."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Mapping, Sequence
 
-from reknit.core.events import Member
+from reknit.events import Member
 
 Speeds = Mapping[tuple[str, ...], float]  # (node,) or (node, worker) -> speed
 

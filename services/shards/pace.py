@@ -11,8 +11,8 @@ import dataclasses
 import statistics
 from collections.abc import Mapping, Sequence
 
-from reknit.core.events import Range, WorkerPulse
-from reknit.core.samples.micro_batch_assignment import shares, split
+from reknit.events import Range, WorkerPulse
+from reknit.sampling.micro_batch_assignment import shares, split
 
 from .state_holders import Key
 

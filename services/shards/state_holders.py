@@ -8,7 +8,7 @@ as a member. A restarted worker is a newcomer: what counts is (worker, incarnati
 
 from __future__ import annotations
 
-from reknit.core.events import Member
+from reknit.events import Member
 
 Key = tuple[str, int]  # (worker, incarnation)
 

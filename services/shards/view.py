@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.discovery import labels
-from reknit.core.events import (
+from reknit.config.discovery import labels
+from reknit.events import (
     AgentJoined,
     CheckpointRestored,
     DrainAsked,
@@ -20,9 +20,9 @@ from reknit.core.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.core.leases.job_leases import Leases
-from reknit.core.run import lifecycle
-from reknit.core.samples.sample_order import Course, known_course
+from reknit.leases.job_leases import Leases
+from reknit.run import lifecycle
+from reknit.sampling.sample_order import Course, known_course
 
 from . import node_speeds
 from .pace import Pace

@@ -5,27 +5,27 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .core.errors import ShardsFailed
-    from .formats.state_dicts import load
-    from .worker.file_cache.open_file import open as open  # noqa: A004
-    from .worker.gradient.rounds_per_step import GradientNoise
-    from .worker.resume.state import State
-    from .worker.session.lease_api import lease
-    from .worker.session.ring_api import Ring, join
-    from .worker.training_loop.step_api import Step
+    from .checkpoint.formats.state_dicts import load
+    from .runtime.errors import ShardsFailed
+    from .worker.data.file_cache.open_file import open as open  # noqa: A004
+    from .worker.restart.resume.state import State
+    from .worker.training.gradient.rounds_per_step import GradientNoise
+    from .worker.training.lease_api import lease
+    from .worker.training.ring_api import Ring, join
+    from .worker.training.step_api import Step
 
 __all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load"]
 # not `open`: who imports all of it means the one that is built in
 _HOMES = {
-    "GradientNoise": "reknit.worker.gradient.rounds_per_step",
-    "join": "reknit.worker.session.ring_api",
-    "lease": "reknit.worker.session.lease_api",
-    "ShardsFailed": "reknit.core.errors",
-    "load": "reknit.formats.state_dicts",
-    "open": "reknit.worker.file_cache.open_file",
-    "Ring": "reknit.worker.session.ring_api",
-    "State": "reknit.worker.resume.state",
-    "Step": "reknit.worker.training_loop.step_api",
+    "GradientNoise": "reknit.worker.training.gradient.rounds_per_step",
+    "join": "reknit.worker.training.ring_api",
+    "lease": "reknit.worker.training.lease_api",
+    "ShardsFailed": "reknit.runtime.errors",
+    "load": "reknit.checkpoint.formats.state_dicts",
+    "open": "reknit.worker.data.file_cache.open_file",
+    "Ring": "reknit.worker.training.ring_api",
+    "State": "reknit.worker.restart.resume.state",
+    "Step": "reknit.worker.training.step_api",
 }
 
 

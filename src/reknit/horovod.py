@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from reknit.worker.frameworks.horovod import elastic
-from reknit.worker.frameworks.horovod.collectives import (
+from reknit.worker.integrations.horovod import elastic
+from reknit.worker.integrations.horovod.collectives import (
     Compression,
     ReduceOp,
     allgather,
@@ -22,8 +22,8 @@ from reknit.worker.frameworks.horovod.collectives import (
     broadcast_optimizer_state,
     broadcast_parameters,
 )
-from reknit.worker.frameworks.horovod.optimizer import DistributedOptimizer
-from reknit.worker.frameworks.horovod.process_group import (
+from reknit.worker.integrations.horovod.optimizer import DistributedOptimizer
+from reknit.worker.integrations.horovod.process_group import (
     gloo_built,
     init,
     is_initialized,

@@ -4,14 +4,14 @@
 
 from __future__ import annotations
 
-from reknit.worker.frameworks import substitution
+from reknit.worker.integrations import substitution
 from reknit.worker.process import mode
 
 mode.select_ring("imported reknit.lightning")
 substitution.reject_plain_trainers()
 
-from reknit.worker.frameworks.lightning import strategy, unsupported_options
-from reknit.worker.frameworks.lightning.trainer import RingTrainer as Trainer
+from reknit.worker.integrations.lightning import strategy, unsupported_options
+from reknit.worker.integrations.lightning.trainer import RingTrainer as Trainer
 
 __all__ = ["Trainer"]
 

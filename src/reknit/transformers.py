@@ -7,7 +7,7 @@ See docs/transformers.md.
 
 from __future__ import annotations
 
-from reknit.worker.frameworks import substitution
+from reknit.worker.integrations import substitution
 from reknit.worker.process import mode
 
 mode.select_ring("imported reknit.transformers")
@@ -15,8 +15,8 @@ substitution.reject_plain_trainers()
 
 import transformers
 
-from reknit.worker.frameworks.transformers import unsupported_options
-from reknit.worker.frameworks.transformers.trainer import RingTraining
+from reknit.worker.integrations.transformers import unsupported_options
+from reknit.worker.integrations.transformers.trainer import RingTraining
 
 __all__ = ["RingTraining", "Seq2SeqTrainer", "Trainer"]
 

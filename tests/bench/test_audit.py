@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from audit import share
 
-from reknit.worker.ring.redundant_computation import EVERY, due
+from reknit.worker.collective.redundant_computation import EVERY, due
 
 
 def test_the_cost_is_what_audited_steps_take_longer() -> None:

@@ -6,8 +6,8 @@ import pytest
 from join import AFTER, BAR, Join, join_of, misses, stages_of, summary
 from steplog import Done
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import (
+from reknit.bus.bus import Received
+from reknit.events import (
     Event,
     Range,
     RingLinked,

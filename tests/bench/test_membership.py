@@ -15,7 +15,7 @@ from figures import quantiles
 
 HEARS = """
 import types
-from reknit.core.bus.follow import Follow
+from reknit.bus.follow import Follow
 
 class Follower:
     foreign = 0

@@ -8,8 +8,8 @@ from rebuild import Change, change_of, figures, misses
 from residue import Residue, leaks
 from steplog import Done
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import Event, Member, RingLinked, WorldChanged
+from reknit.bus.bus import Received
+from reknit.events import Event, Member, RingLinked, WorldChanged
 
 
 def received(time: float, event: Event) -> Received:

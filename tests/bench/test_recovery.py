@@ -17,8 +17,8 @@ from shock import Shock, befall
 from steplog import Done, Reader
 from system_reknit import stages
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import Event, RingBroken, RingLinked, WorldChanged
+from reknit.bus.bus import Received
+from reknit.events import Event, RingBroken, RingLinked, WorldChanged
 
 FINE = Shock(
     victim="n0-1",

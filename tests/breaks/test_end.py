@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from reknit.core.events import RingBroken
+from reknit.events import RingBroken
 from support.launchers import Place
 from support.ring.breaks import calm
 from support.ring.rings import PretendWorker, Rings

@@ -16,7 +16,7 @@ import msgspec
 import nats
 import pytest
 
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from support.agents import until
 from support.launchers import Place
 from support.runs.step_notes import SCRIPT, Notes, calm

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from reknit.core.events import RingBroken, WorldChanged
+from reknit.events import RingBroken, WorldChanged
 from reknit.worker.links import connect_neighbours, frames, peer_authentication
 from reknit.worker.links.frames import Header, Kind
 from reknit.worker.links.peer_authentication import Hello

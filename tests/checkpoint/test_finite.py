@@ -8,8 +8,8 @@ import msgspec
 import pytest
 import torch
 
-from reknit.core.checkpoint.manifest import read_manifest, write_manifest
-from reknit.worker.checkpoint.finite_check import weights_are_finite
+from reknit.checkpoint.manifest import read_manifest, write_manifest
+from reknit.worker.state.finite_check import weights_are_finite
 from support.checkpoints import JOB, Model, newest_verified, save, snapshot
 
 

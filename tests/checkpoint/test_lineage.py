@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from reknit.cli.launch.enter_job import beginning
-from reknit.core.checkpoint.lineage import ancestry, chosen, lines
-from reknit.core.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
-from reknit.core.checkpoint.newest import candidates, newest
-from reknit.core.errors import CheckpointError, UsageError
-from reknit.core.events import JobSubmitted
-from reknit.core.run.resume import RunRecord
+from reknit.checkpoint.lineage import ancestry, chosen, lines
+from reknit.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
+from reknit.checkpoint.newest import candidates, newest
+from reknit.events import JobSubmitted
+from reknit.launcher.enter_job import beginning
+from reknit.run.resume import RunRecord
+from reknit.runtime.errors import CheckpointError, UsageError
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=0, hash="")
 CHUNKS = (StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=0, hash=""),)

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.checkpoint.manifest import (
+from reknit.checkpoint.manifest import (
     MANIFEST,
     Manifest,
     StoredFile,
@@ -22,8 +22,8 @@ from reknit.core.checkpoint.manifest import (
     verify,
     write_manifest,
 )
-from reknit.core.checkpoint.restore import newest_state, read_checkpoint
-from reknit.core.errors import CheckpointError
+from reknit.checkpoint.restore import newest_state, read_checkpoint
+from reknit.runtime.errors import CheckpointError
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import JOB, Model, newest_verified, save

@@ -10,10 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.checkpoint.commit import commit
-from reknit.core.checkpoint.commit_numbers_in_store import REMEMBERED, claim
-from reknit.core.checkpoint.find_by_name import find
-from reknit.core.checkpoint.local_copies import (
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.commit_numbers_in_store import REMEMBERED, claim
+from reknit.checkpoint.find_by_name import find
+from reknit.checkpoint.local_copies import (
     fetch,
     folder_here,
     forget_older,
@@ -22,13 +22,13 @@ from reknit.core.checkpoint.local_copies import (
     note_whole,
     where,
 )
-from reknit.core.checkpoint.manifest import Manifest, list_manifests, read_manifest, verify
-from reknit.core.checkpoint.newest import newest
-from reknit.core.checkpoint.object_store import ObjectPath, folder_at
-from reknit.core.errors import CheckpointError, StoreUnreachable, UsageError
-from reknit.core.events import CheckpointFailed, CheckpointWritten
+from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest, verify
+from reknit.checkpoint.newest import newest
+from reknit.checkpoint.object_store import ObjectPath, folder_at
+from reknit.events import CheckpointFailed, CheckpointWritten
+from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.services.checkpoint import disk
-from reknit.worker.checkpoint.chunk_writer import Writer
+from reknit.worker.state.chunk_writer import Writer
 from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
@@ -295,7 +295,7 @@ def test_a_writer_says_why_the_store_did_not_take_it(server: ObjectServer) -> No
 
 def test_uploads_keep_to_their_rate(server: ObjectServer) -> None:
     waited: list[float] = []
-    from reknit.worker.checkpoint.upload import Uploads
+    from reknit.worker.state.upload import Uploads
 
     folder = save(folder_here(ADDRESS), 10)
     names = sorted(path.name for path in folder.glob("chunk-*"))[:4]

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from reknit.core.checkpoint.commit import commit
-from reknit.core.checkpoint.manifest import Manifest, StoredFile
-from reknit.core.errors import CheckpointError
-from reknit.core.settings.child_process_env import Endpoint, RunContext
-from reknit.worker.thread_exchange.offline_schedule import OfflineSchedule
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.manifest import Manifest, StoredFile
+from reknit.config.child_process_env import Endpoint, RunContext
+from reknit.runtime.errors import CheckpointError
+from reknit.worker.ring.offline_schedule import OfflineSchedule
 
 
 def schedule(**options: Any) -> OfflineSchedule:

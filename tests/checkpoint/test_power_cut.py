@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.checkpoint.commit import commit
-from reknit.core.checkpoint.manifest import assign, file_numbers
-from reknit.core.checkpoint.restore import newest_state
-from reknit.core.checkpoint.tensor_layout import chunk_count
-from reknit.core.events import CheckpointWritten
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.manifest import assign, file_numbers
+from reknit.checkpoint.restore import newest_state
+from reknit.checkpoint.tensor_layout import chunk_count
+from reknit.events import CheckpointWritten
 from reknit.services.checkpoint import disk
-from reknit.worker.checkpoint import parallel_files
-from reknit.worker.checkpoint.chunk_writer import Writer
+from reknit.worker.state import parallel_files
+from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, manifest_of, snapshot

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.checkpoint.manifest import MANIFEST, read_manifest
-from reknit.core.checkpoint.restore import newest_state
-from reknit.core.events import (
+from reknit.bus.bus import Bus, Received
+from reknit.checkpoint.manifest import MANIFEST, read_manifest
+from reknit.checkpoint.restore import newest_state
+from reknit.config.child_process_env import Endpoint
+from reknit.events import (
     CheckpointCommitted,
     CheckpointDeleted,
     CheckpointFailed,
@@ -22,7 +23,6 @@ from reknit.core.events import (
     StepsCommitted,
     Terms,
 )
-from reknit.core.settings.child_process_env import Endpoint
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.buses import joined, until
@@ -139,7 +139,7 @@ async def test_a_manifest_that_was_not_announced_is_announced(endpoint: Endpoint
         written = files_of(root, 10, "r1-1")
         for w in written:
             await bus.publish(JOB, w)
-        from reknit.core.checkpoint.commit import commit
+        from reknit.checkpoint.commit import commit
 
         manifest = commit(root, manifest_of(root, written, run=RUN))
         stray = root / JOB / manifest.directory / ".chunk-00001-b.safetensors.99.tmp"
@@ -178,7 +178,7 @@ async def test_a_writer_dies_and_its_part_is_written_by_another(endpoint: Endpoi
 
 
 def take_over(root: Path, worker: str, part: Sequence[int]) -> list[CheckpointWritten]:
-    from reknit.worker.checkpoint.chunk_writer import Writer
+    from reknit.worker.state.chunk_writer import Writer
 
     said: list[CheckpointWritten] = []
     writer = Writer(worker, job=JOB, checkpoint_dir=root, post=said.append, chunk_bytes=CHUNK)

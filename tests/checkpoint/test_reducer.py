@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.core.checkpoint.manifest import file_numbers, last_checkpoint_id
-from reknit.core.events import (
+from reknit.checkpoint.manifest import file_numbers, last_checkpoint_id
+from reknit.events import (
     AgentLeft,
     CheckpointDeleted,
     CheckpointFailed,

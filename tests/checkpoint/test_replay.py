@@ -8,7 +8,7 @@ from typing import Any
 import hypothesis.strategies as st
 from hypothesis import given, settings
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRequested,
@@ -16,7 +16,7 @@ from reknit.core.events import (
     Event,
     JobStopAsked,
 )
-from reknit.core.service.service import Told
+from reknit.service_runner.service import Told
 from reknit.services.checkpoint.decide import decide
 from reknit.services.checkpoint.view import View
 from support.services.checkpoint_service import service, steps, written

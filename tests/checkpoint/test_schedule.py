@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from reknit.core.bus.lost_log import first_after
-from reknit.core.checkpoint.manifest import last_checkpoint_id, run_of
-from reknit.core.events import (
+from reknit.bus.lost_log import first_after
+from reknit.checkpoint.manifest import last_checkpoint_id, run_of
+from reknit.events import (
     MAKES_WAY,
     CheckpointCommitted,
     CheckpointFailed,

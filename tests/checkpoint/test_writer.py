@@ -13,13 +13,13 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
-from reknit.core.atomic_file import DurableFile, make_directory
-from reknit.core.checkpoint.manifest import directory_name, write_manifest
-from reknit.core.checkpoint.restore import read_checkpoint
-from reknit.core.checkpoint.tensor_layout import Index, chunk_count
-from reknit.core.events import CheckpointFailed, CheckpointWritten
-from reknit.worker.checkpoint import chunk_writer as module
-from reknit.worker.checkpoint.chunk_writer import Writer
+from reknit.checkpoint.manifest import directory_name, write_manifest
+from reknit.checkpoint.restore import read_checkpoint
+from reknit.checkpoint.tensor_layout import Index, chunk_count
+from reknit.events import CheckpointFailed, CheckpointWritten
+from reknit.runtime.atomic_file import DurableFile, make_directory
+from reknit.worker.state import chunk_writer as module
+from reknit.worker.state.chunk_writer import Writer
 from support.checkpoints import CHUNK, JOB, Model, manifest_of, newest_verified, save, snapshot, write_files
 
 
@@ -266,13 +266,13 @@ mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", str
 if mounted.returncode:
     print("SKIP", mounted.stderr.strip()); sys.exit()
 import torch
-from reknit.core.events import CheckpointFailed, CheckpointWritten
-from reknit.core.checkpoint.manifest import directory_name, write_manifest, assign, file_numbers
-from reknit.core.checkpoint.tensor_layout import chunk_count
-from reknit.worker.checkpoint.chunk_writer import Writer
+from reknit.events import CheckpointFailed, CheckpointWritten
+from reknit.checkpoint.manifest import directory_name, write_manifest, assign, file_numbers
+from reknit.checkpoint.tensor_layout import chunk_count
+from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.snapshot import Snapshotter
 from reknit.worker.state.tracked import Tracked
-from reknit.core.checkpoint.commit import commit
+from reknit.checkpoint.commit import commit
 from reknit.services.checkpoint import disk
 from support.checkpoints import JOB, manifest_of, newest_verified
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from reknit.cli.commands.inspect import trace
-from reknit.cli.find_or_start_broker import given
-from reknit.cli.launch import local_addresses
-from reknit.cli.launch.enter_job import size, workers_of
-from reknit.cli.launch.find_script import find
-from reknit.cli.launch.run_spec import random_name
-from reknit.core.errors import UsageError
-from reknit.core.events import JobSubmitted
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import JobSubmitted
+from reknit.launcher import local_addresses
+from reknit.launcher.enter_job import size, workers_of
+from reknit.launcher.find_or_start_broker import given
+from reknit.launcher.find_script import find
+from reknit.launcher.run_spec import random_name
+from reknit.runtime.errors import UsageError
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ def test_more_arguments_than_one_variable_holds(place: Place) -> None:
 def test_no_folder_for_temporary_files_is_said_at_once(place: Place, tmp_path: Path) -> None:
     script = place.script("s.py", "print('never')\n")
     test = (
-        "from reknit.core.settings import socket_folder; socket_folder._ELSEWHERE = ();"
+        "from reknit.config import socket_folder; socket_folder._ELSEWHERE = ();"
         "from reknit.cli import main; import sys; sys.argv = ['reknit', *sys.argv[1:]]; main()"
     )
     (tmp_path / LONG).mkdir()

@@ -11,9 +11,9 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from reknit.cli.app import application
-from reknit.core import msgpack_codec
-from reknit.core.events import WorkerStuck
-from reknit.core.settings.home import Home
+from reknit.config.home import Home
+from reknit.events import WorkerStuck
+from reknit.runtime import msgpack_codec
 
 
 @pytest.fixture(autouse=True)

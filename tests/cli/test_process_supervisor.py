@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.cli.process_supervisor import Backoff, Keeper, Notice, Program, Unreached
+from reknit.launcher.process_supervisor import Backoff, Keeper, Notice, Program, Unreached
 from support.agents import alive, until
 
 FAST = Backoff(first=0.01, most=0.05, healthy=1.0, give_up=3)
@@ -117,7 +117,7 @@ async def test_kill_reaches_the_whole_group() -> None:
 
 PARENT = """
 import asyncio, sys
-from reknit.cli.process_supervisor import Keeper, Program
+from reknit.launcher.process_supervisor import Keeper, Program
 async def main():
     keeper = Keeper(lambda n: print(n.pid, flush=True))
     await keeper.keep(Program("p", (sys.executable, "-c", "import time; time.sleep(1000)")))
@@ -138,8 +138,8 @@ def test_children_die_with_their_parent() -> None:
 
 SWEEPER = """
 import subprocess, sys, time
-from reknit.cli import process_supervisor
-from reknit.core import prctl
+from reknit.launcher import process_supervisor
+from reknit.runtime import prctl
 prctl.adopt_orphans()
 # a child that leaves a grandchild in a session of its own, which leaves another one
 command = ["setsid", "sh", "-c", "sleep 99 & sleep 99"]
@@ -161,5 +161,5 @@ def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
 
 
 def test_sweep_without_children_does_nothing() -> None:
-    code = "from reknit.cli.process_supervisor import sweep; assert sweep(0.1) == []"
+    code = "from reknit.launcher.process_supervisor import sweep; assert sweep(0.1) == []"
     subprocess.run([sys.executable, "-c", code], check=True)

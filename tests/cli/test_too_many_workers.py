@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.cli.launch.preflight import crowded
+from reknit.launcher.preflight import crowded
 
 _GIB = 2**30
 

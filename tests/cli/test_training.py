@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.settings import child_process_env
+from reknit.config import child_process_env
+from reknit.launcher.broker.nats_server import Broker
 from support.agents import until
 from support.ipv6 import ipv6_here
 from support.launchers import Command, Place

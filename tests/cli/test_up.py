@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from reknit.core.checkpoint.manifest import Manifest, StoredFile, write_manifest
+from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Place
 

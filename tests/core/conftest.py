@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from support.buses import Broker
 
 settings.register_profile("shared machine", deadline=None)

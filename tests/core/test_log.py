@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.core import log
+from reknit.runtime import log
 
 
 @pytest.fixture(autouse=True)

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
-from reknit.core.events import AREAS, WorkerFailed, WorldChanged
+from reknit.events import AREAS, WorkerFailed, WorldChanged
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
 from support.samples import SAMPLES
 
 WORLD = next(sample for sample in SAMPLES if isinstance(sample, WorldChanged))

@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import sys
-from reknit.core.unused_imports import left_out
+from reknit.runtime.unused_imports import left_out
 with left_out():
     import reknit.services.checkpoint.app, reknit.services.membership.app, reknit.services.shards.app
     import reknit.services.monitor.app, reknit.worker.agent.agent_main

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.launcher.broker.nats_server import Broker
 from support.crews import Crew
 from support.pages import examples, run
 

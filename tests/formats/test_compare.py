@@ -6,7 +6,7 @@ import math
 
 import torch
 
-from reknit.formats.compare import comparable, compare
+from reknit.checkpoint.formats.compare import comparable, compare
 
 
 def test_what_differs_and_by_how_much() -> None:

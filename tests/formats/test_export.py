@@ -19,8 +19,8 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import reknit
-from reknit.core.errors import CheckpointError, UsageError
-from reknit.formats.export import Exported, export, form_of, read
+from reknit.checkpoint.formats.export import Exported, export, form_of, read
+from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import save
 

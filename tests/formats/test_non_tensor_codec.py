@@ -16,9 +16,9 @@ import pytest
 import torch
 from hypothesis import given, settings
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import StateError, WireError
-from reknit.formats.non_tensor_codec import Encoder, decode
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, decode
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError, WireError
 
 
 def travel(value: Any) -> Any:
@@ -215,7 +215,7 @@ def test_dates_paths_and_members_of_enumerations_travel(value: Any) -> None:
 )
 def test_what_cannot_travel_is_named_by_path_and_type(value: Any, kind: str) -> None:
     def take(tensor: torch.Tensor, path: str) -> int:
-        from reknit.formats.non_tensor_codec import check_tensor
+        from reknit.checkpoint.formats.non_tensor_codec import check_tensor
 
         check_tensor(tensor, path)
         return 0

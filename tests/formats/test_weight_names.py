@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.formats.weight_names import Match, choose, match, plain
+from reknit.checkpoint.formats.weight_names import Match, choose, match, plain
 
 OURS = {"0.weight": 1, "0.bias": 2}
 

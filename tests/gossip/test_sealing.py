@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.errors import WireError
 from reknit.gossip.members.roster_and_observer_rings import PARTS
 from reknit.gossip.members.rumour import Rumour
 from reknit.gossip.packets.codec import MOST, SEAL, Rejected, Seal
 from reknit.gossip.packets.message import Ack, Ask, Nack, Packet, Ping, Sync
 from reknit.gossip.packets.replay import WIDTH, Replay
+from reknit.runtime.errors import WireError
 
 numbers = st.integers(0, 2**64 - 1)
 names = st.text("abcdefghijklmnopqrstuvwxyz0123456789-", min_size=1, max_size=30)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.core.discovery.address import split
+from reknit.config.discovery.address import split
 from reknit.gossip.detection.reach_verdict import count, observers
 from reknit.gossip.preset import FAST, TRAIN, Preset
 from reknit.worker.agent.cluster.gossiping import Gossiping

@@ -10,11 +10,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.bus import event_log, replay
-from reknit.core.events import JobSubmitted, WorkerExited, WorldChanged
-from reknit.core.nats_connection import early_election
-from reknit.core.security import authority
-from reknit.core.security.key_file import read_key
+from reknit.bus import event_log, replay
+from reknit.bus.nats_connection import early_election
+from reknit.events import JobSubmitted, WorkerExited, WorldChanged
+from reknit.security import authority
+from reknit.security.key_file import read_key
 from support.buses import joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.membership.stand_ins import Agent

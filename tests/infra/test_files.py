@@ -15,9 +15,9 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from reknit.cli.control_plane import SERVICES
-from reknit.core.settings.resolve import INTERNAL_ENV
-from reknit.core.settings.settings import NAMES, env_names
+from reknit.config.resolve import INTERNAL_ENV
+from reknit.config.settings import NAMES, env_names
+from reknit.launcher.control_plane import SERVICES
 from reknit.services.monitor.metrics.job_figures import STATES
 from reknit.services.monitor.providers import kubernetes
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from reknit.core.events import JobSubmitted
+from reknit.events import JobSubmitted
 from reknit.services.monitor.providers import kubernetes as provider
 from reknit.services.monitor.providers.provider import Wanted
 from support.agents import until

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import Unauthorized
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
+from reknit.runtime.errors import Unauthorized
 from support.buses import binary, joined, numbered, numbers, until
 
 CONFIG = Path(__file__).parents[2] / "infra" / "nats" / "server.conf"

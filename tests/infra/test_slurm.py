@@ -119,7 +119,7 @@ def test_jobs_of_two_users_with_one_name_on_the_same_nodes_do_not_meet(slurm: Sl
 
 PROVIDE = """
 import asyncio, sys
-from reknit.core.events import JobSubmitted
+from reknit.events import JobSubmitted
 from reknit.services.monitor.providers.provider import Wanted
 from reknit.services.monitor.providers.provision import provider_of
 wanted = Wanted("t", int(sys.argv[2]), tuple(sys.argv[3:]), JobSubmitted(run="r", script="/train.py"))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from reknit.services.membership import decide
 from reknit.services.membership.detection import failure_detector
 from reknit.services.membership.detection.failure_detector import Verdict

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.service.reducer_types import Told
+from reknit.service_runner.reducer_types import Told
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
 from support.membership.case_table import ROWS, Row, docs

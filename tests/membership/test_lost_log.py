@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import AgentJoined, DrainAsked
+from reknit.events import AgentJoined, DrainAsked
 from reknit.services.membership.state.view import View
 from reknit.worker.agent.cluster.log_memory import Remembered, missing, remember
 from support.membership.town import JOB, House, Town

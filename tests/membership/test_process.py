@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import (
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import (
     AgentJoined,
     JobFinished,
     JobScaled,
@@ -30,7 +31,6 @@ from reknit.core.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.core.settings.child_process_env import Endpoint
 from support.buses import Broker, joined, until
 from support.membership.stand_ins import TERMS, Agent
 from support.services.service_process import ServiceProcess, ready

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import Event, JobFinished, TargetsSet, WorkerRefused, WorkerStuck, WorldChanged
+from reknit.events import Event, JobFinished, TargetsSet, WorkerRefused, WorkerStuck, WorldChanged
 from reknit.services.membership.state.view import View
 from support.membership.town import House, Town
 

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from reknit.core.bus.bus import Bus
-from reknit.core.events import AgentJoined, JobSubmitted, NodeHeld, WorldChanged
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
+from reknit.events import AgentJoined, JobSubmitted, NodeHeld, WorldChanged
 from support.buses import joined, until
 from support.membership.stand_ins import Agent
 from support.services.service_process import ServiceProcess, ready

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import Member, RingBroken, Terms, WorkerExited, WorkerRegistered, WorldChanged
+from reknit.events import Member, RingBroken, Terms, WorkerExited, WorkerRegistered, WorldChanged
 from reknit.services.membership.state import trace_of_change
 from reknit.services.membership.state.view import Record, Sight
 

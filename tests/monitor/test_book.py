@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.core.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
+from reknit.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
 from reknit.services.monitor.alerts.lifecycle import alert_id, damping
 from support.services.history import random_history
 from support.services.watched import Watched, fresh

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from reknit.core.events import DrainAsked, Evidence, NodeHeld
+from reknit.events import DrainAsked, Evidence, NodeHeld
 from support.services.watched import Watched
 
 MIB = 1 << 20

@@ -7,7 +7,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointRestored,
     Event,
     Evidence,
@@ -22,12 +22,12 @@ from reknit.core.events import (
     WorkerExited,
     WorldChanged,
 )
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.status.fold import see
-from reknit.core.status.status import Status
+from reknit.sampling.micro_batch_assignment import split
 from reknit.services.monitor.history.downsampled_series import KEPT, Series, add, along_steps, between, speed
 from reknit.services.monitor.history.job_history import History
 from reknit.services.monitor.history.world_changes import MOST_CHANGES
+from reknit.status.fold import see
+from reknit.status.status import Status
 from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=200, seed=1)

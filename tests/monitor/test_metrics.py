@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRestored,
@@ -20,7 +20,7 @@ from reknit.core.events import (
     WorkerPulse,
     WorkerStuck,
 )
-from reknit.core.samples.micro_batch_assignment import split
+from reknit.sampling.micro_batch_assignment import split
 from reknit.services.monitor.histogram import Histogram
 from reknit.services.monitor.metrics.other_processes import OtherProcesses
 from reknit.services.monitor.metrics.per_process_metrics import Process, services_in

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.core.events import AgentJoined
+from reknit.events import AgentJoined
 from reknit.gossip.detection.reach_verdict import observers
 from reknit.gossip.preset import TRAIN
 from support.services.watched import Watched

@@ -20,16 +20,16 @@ import pytest
 import stamina
 from msgspec import structs
 
-from reknit.core.bus.bus import Received
-from reknit.core.errors import ControlPlaneUnreachable, UsageError
-from reknit.core.events import Alert, JobFinished, WorkerStuck
-from reknit.core.service.reducer_types import Tick, Told
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.core.status import validate_request
+from reknit.bus.bus import Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import Alert, JobFinished, WorkerStuck
+from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
+from reknit.service_runner.reducer_types import Tick, Told
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.notifications import formats, notifier, silencing
 from reknit.services.monitor.notifications.notice import Notice
 from reknit.services.monitor.notifications.recipients import recipients
+from reknit.status import validate_request
 from support.buses import joined, until, wait_until
 from support.servers.ear import Ear
 from support.services.monitored import RUNS, STUCK, begin

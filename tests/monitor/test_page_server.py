@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import (
+from reknit.events import (
     Alert,
     AlertSilenced,
     CheckpointFailed,
@@ -23,9 +23,8 @@ from reknit.core.events import (
     StepsCommitted,
     WorkerPulse,
 )
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.service.reducer_types import Tick, Told
-from reknit.core.status.status import Status, Worker
+from reknit.sampling.micro_batch_assignment import split
+from reknit.service_runner.reducer_types import Tick, Told
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.http_endpoints import application
 from reknit.services.monitor.metrics.scrape import Figures
@@ -34,6 +33,7 @@ from reknit.services.monitor.page_server.job_snapshot import snapshot
 from reknit.services.monitor.page_server.merge_patch import patch
 from reknit.services.monitor.page_server.routes import Jobs
 from reknit.services.monitor.view import View, up_to_date, with_event, with_pulse
+from reknit.status.status import Status, Worker
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 

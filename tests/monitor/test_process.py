@@ -14,10 +14,10 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import Alert, CheckpointFailed, StepsCommitted
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import Alert, CheckpointFailed, StepsCommitted
+from reknit.sampling.micro_batch_assignment import split
 from reknit.services.monitor import http_server
 from support.buses import Broker, joined, until
 from support.services.monitored import RUNS, STUCK, beating, begin

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.errors import UsageError
-from reknit.core.events import JobSubmitted
+from reknit.events import JobSubmitted
+from reknit.runtime.errors import UsageError
 from reknit.services.monitor.providers import local
 from reknit.services.monitor.providers.command import Command
 from reknit.services.monitor.providers.kubernetes import Kubernetes

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import Alert
-from reknit.core.settings.home import Home
-from reknit.core.status.fold import see
-from reknit.core.status.status import Status
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config.home import Home
+from reknit.events import Alert
+from reknit.status.fold import see
+from reknit.status.status import Status
 from support.agents import until
 from support.launchers import Place
 

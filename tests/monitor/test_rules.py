@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     CheckpointCommitted,

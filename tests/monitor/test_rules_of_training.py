@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     EvaluationDiffers,
     JobFinished,

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.errors import UsageError
-from reknit.core.events import (
+from reknit.config.scaling_goal import Goal, parse, text_of
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     Alert,
@@ -26,8 +26,8 @@ from reknit.core.events import (
     WorkerExited,
     WorkerLeaving,
 )
-from reknit.core.service.reducer_types import Tick, Told
-from reknit.core.settings.scaling_goal import Goal, parse, text_of
+from reknit.runtime.errors import UsageError
+from reknit.service_runner.reducer_types import Tick, Told
 from reknit.services.monitor.scaling.choose import Bounds, choose
 from reknit.services.monitor.signs.step_time_by_workers import Speed, most_slots
 from support.services.history import member

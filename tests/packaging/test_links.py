@@ -23,7 +23,7 @@ def test_link_is_committed_as_a_relative_link(name: str) -> None:
 def script(tmp_path: Path) -> Path:
     """A training script with folders and files beside it named like every folder of ours."""
     trap = 'raise RuntimeError(f"the user\'s {__name__} was imported")\n'
-    for name in ("worker", "core", "cli"):
+    for name in ("worker", "runtime", "cli"):
         (tmp_path / f"{name}.py").write_text(trap)
     for folder in ("services", "services/membership", "ring"):
         (tmp_path / folder).mkdir()
@@ -37,7 +37,7 @@ def script(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("launch", ["as a script", "as a module"])
 def test_files_beside_the_script_shadow_nothing(script: Path, launch: str) -> None:
-    names = ["reknit.core", "reknit.worker", "reknit.worker.ring", "reknit.services.membership"]
+    names = ["reknit.runtime", "reknit.worker", "reknit.worker.ring", "reknit.services.membership"]
     how = [str(script)] if launch == "as a script" else ["-m", script.stem]
 
     run = subprocess.run([sys.executable, *how, *names], cwd=script.parent, capture_output=True, text=True, check=False)

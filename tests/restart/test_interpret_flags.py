@@ -15,16 +15,16 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 from torch.distributed.run import get_args_parser
 
 from reknit.cli.app import application
-from reknit.cli.launch import local_addresses, rendezvous
-from reknit.cli.launch.torchrun_flags import Interpretation, Rendezvous, interpret, name_from, parse_endpoint
-from reknit.core.errors import UsageError
-from reknit.core.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted, ModeSelected
-from reknit.core.events.subjects import valid_name
-from reknit.core.run import lifecycle
-from reknit.core.run.lifecycle import Begin, Comer, Join, Late
-from reknit.core.settings.home import Home
-from reknit.core.settings.resolve import resolve
-from reknit.core.settings.settings import NAMES, Settings, env_names
+from reknit.config.home import Home
+from reknit.config.resolve import resolve
+from reknit.config.settings import NAMES, Settings, env_names
+from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted, ModeSelected
+from reknit.events.subjects import valid_name
+from reknit.launcher import local_addresses, rendezvous
+from reknit.launcher.torchrun_flags import Interpretation, Rendezvous, interpret, name_from, parse_endpoint
+from reknit.run import lifecycle
+from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.runtime.errors import UsageError
 
 ROOT = Path(__file__).parents[2]
 ACTIONS = [action for action in get_args_parser()._actions if action.option_strings and action.dest != "help"]

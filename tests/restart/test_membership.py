@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     JobFinished,
@@ -26,7 +26,7 @@ from reknit.core.events import (
     WorkerPulse,
     WorldChanged,
 )
-from reknit.core.run.hangs import find_hang
+from reknit.run.hangs import find_hang
 from reknit.services.membership.decide import decide
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
 from reknit.services.membership.state.view import View

@@ -5,19 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from reknit.cli import status_lines
-from reknit.core.events import (
-    Alert,
-    Event,
-    JobFinished,
-    JobSubmitted,
-    Member,
-    WorkerFailed,
-    WorkerStarted,
-    WorldChanged,
-)
-from reknit.core.status.fold import see
-from reknit.core.status.json_report import report
-from reknit.core.status.status import Status
+from reknit.events import Alert, Event, JobFinished, JobSubmitted, Member, WorkerFailed, WorkerStarted, WorldChanged
+from reknit.status.fold import see
+from reknit.status.json_report import report
+from reknit.status.status import Status
 
 ERROR = "rank 1 on a was killed"
 

@@ -6,9 +6,9 @@ import dataclasses
 
 import pytest
 
-from reknit.worker.resume.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
-from reknit.worker.resume.snapshot_format import Copy, Part, choose, complete_snapshots, place_shared
-from reknit.worker.resume.verification import Comparison, verdict
+from reknit.worker.restart.resume.schedule import SNAPSHOT_SHARE, Intervals, Measurements, plan
+from reknit.worker.restart.resume.snapshot_format import Copy, Part, choose, complete_snapshots, place_shared
+from reknit.worker.restart.resume.verification import Comparison, verdict
 
 MEASURED = Measurements(
     step=7,

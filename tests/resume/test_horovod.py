@@ -80,7 +80,7 @@ def test_elastic_script_runs_without_launcher(place: Place) -> None:
 def test_init_fails_under_horovodrun(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each process would train alone as rank 0."""
     import reknit.horovod as hvd
-    from reknit.core.errors import UsageError
+    from reknit.runtime.errors import UsageError
 
     monkeypatch.setenv("HOROVOD_SIZE", "2")
     with pytest.raises(UsageError, match="horovodrun"):

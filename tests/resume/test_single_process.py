@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 import reknit
-from reknit.core.errors import StateError, UsageError
-from reknit.worker.resume import data
+from reknit.runtime.errors import StateError, UsageError
+from reknit.worker.restart.resume import data
 
 
 def test_loop_yields_the_items_and_values_are_attributes() -> None:
@@ -48,7 +48,7 @@ def test_invalid_arguments_are_rejected(arguments: dict) -> None:
 
 def test_importing_reknit_draws_no_random_number() -> None:
     code = (
-        "import random, torch; before = random.getstate(); import reknit.worker.resume.loops;"
+        "import random, torch; before = random.getstate(); import reknit.worker.restart.resume.loops;"
         "assert random.getstate() == before"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

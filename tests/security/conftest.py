@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.broker.nats_server import Broker
+from reknit.launcher.broker.nats_server import Broker
 from support.keys import Keys
 
 

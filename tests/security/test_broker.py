@@ -10,18 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core import events, msgpack_codec
-from reknit.core.broker.nats_server import Broker
-from reknit.core.errors import StaleWorld, Unauthorized
-from reknit.core.events import Event, JobScaled, JobStopAsked, WorkerLeaving, WorkerPulse, kind_of
-from reknit.core.events.subjects import subject_of
-from reknit.core.nats_connection.connection import Connection, Forbidden
-from reknit.core.nats_connection.jetstream_api import Refused, call
-from reknit.core.security import authority
-from reknit.core.security.key_file import Key
-from reknit.core.security.nats_jwt import NKey
-from reknit.core.security.permissions import permissions
-from reknit.core.settings.child_process_env import Endpoint
+from reknit import events
+from reknit.bus.nats_connection.connection import Connection, Forbidden
+from reknit.bus.nats_connection.jetstream_api import Refused, call
+from reknit.config.child_process_env import Endpoint
+from reknit.events import Event, JobScaled, JobStopAsked, WorkerLeaving, WorkerPulse, kind_of
+from reknit.events.subjects import subject_of
+from reknit.launcher.broker.nats_server import Broker
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StaleWorld, Unauthorized
+from reknit.security import authority
+from reknit.security.key_file import Key
+from reknit.security.nats_jwt import NKey
+from reknit.security.permissions import permissions
 from support import clusters
 from support.buses import joined, numbered, numbers, until
 from support.keys import JOB, OTHER, Keys, connected
@@ -81,11 +82,15 @@ async def test_what_a_role_may_do(broker: Broker, keys: Keys, key: str, role: st
 def test_workers_and_agents_may_publish_all_that_their_code_makes() -> None:
     """A new event that is missing in the permissions would be dropped in secured clusters only."""
     root = Path(__file__).parents[2]
-    for file in (*root.glob("worker/**/*.py"), *root.glob("src/reknit/cli/**/*.py")):
+    for file in (
+        *root.glob("worker/**/*.py"),
+        *root.glob("src/reknit/cli/**/*.py"),
+        *root.glob("src/reknit/launcher/**/*.py"),
+    ):
         # The ranks of `reknit.State` hand their events to the agent, which publishes them.
-        role = "agent" if {"agent", "cli", "resume"} & set(file.relative_to(root).parts) else "worker"
+        role = "agent" if {"agent", "cli", "launcher", "resume"} & set(file.relative_to(root).parts) else "worker"
         text = file.read_text()
-        for node in ast.walk(ast.parse(text if "core.events" in text else "")):
+        for node in ast.walk(ast.parse(text if "reknit.events" in text else "")):
             kind = getattr(events, getattr(node.func, "id", ""), None) if isinstance(node, ast.Call) else None
             if kind in KINDS and kind is not events.WorldChanged:  # workers make some for themselves
                 assert subject_of(JOB, kind) in permissions(role, JOB)[0], file

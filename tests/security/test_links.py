@@ -11,11 +11,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.core import msgpack_codec
-from reknit.core.discovery.address import split
-from reknit.core.security import authority
+from reknit.config.discovery.address import split
 from reknit.gossip.packets.codec import Rejected
 from reknit.gossip.packets.message import Packet
+from reknit.runtime import msgpack_codec
+from reknit.security import authority
 from reknit.worker.agent.cluster.gossiping import Gossiping
 from reknit.worker.links import listener
 from reknit.worker.links.connect_neighbours import link_next, take_previous

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from reknit.core import msgpack_codec
-from reknit.core.atomic_file import own_directory
-from reknit.core.errors import StateError, UsageError, WireError
-from reknit.formats import export, non_tensor_codec
-from reknit.formats.find_weight_files import weight_files
-from reknit.formats.read_weights import read_weights
+from reknit.checkpoint.formats import export, non_tensor_codec
+from reknit.checkpoint.formats.find_weight_files import weight_files
+from reknit.checkpoint.formats.read_weights import read_weights
+from reknit.runtime import msgpack_codec
+from reknit.runtime.atomic_file import own_directory
+from reknit.runtime.errors import StateError, UsageError, WireError
 from reknit.services.monitor.providers.provision import Provision
-from reknit.worker.ring import buffer_schema
+from reknit.worker.collective import buffer_schema
 
 
 class Runs:

@@ -17,11 +17,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from reknit.core.discovery.address import split
-from reknit.core.errors import ControlPlaneUnreachable, Unauthorized
-from reknit.core.security.key_file import Key, read_key
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.core.settings.home import Home
+from reknit.config.child_process_env import Endpoint
+from reknit.config.discovery.address import split
+from reknit.config.home import Home
+from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
+from reknit.security.key_file import Key, read_key
 from reknit.worker.links import peer_authentication
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello, Refused

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from support.buses import Broker
 
 

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     FailedShard,
@@ -28,9 +28,9 @@ from reknit.core.events import (
     WorkerStarted,
     WorkerStuck,
 )
-from reknit.core.leases import ranges
-from reknit.core.leases.lease_state import Lease
-from reknit.core.leases.results import results_of
+from reknit.leases import ranges
+from reknit.leases.lease_state import Lease
+from reknit.leases.results import results_of
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
 from support.services.desk import Desk

@@ -7,8 +7,8 @@ import statistics
 
 import pytest
 
-from reknit.core.events import AgentJoined, JobFinished, JobSubmitted, ShardsPlanned, Terms, WorkerCaughtUp, WorkerPulse
-from reknit.core.samples.micro_batch_assignment import soonest, split
+from reknit.events import AgentJoined, JobFinished, JobSubmitted, ShardsPlanned, Terms, WorkerCaughtUp, WorkerPulse
+from reknit.sampling.micro_batch_assignment import soonest, split
 from reknit.services.shards import node_speeds
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import JobSubmitted, ShardsPlanned, Terms, WorkerPulse
-from reknit.core.samples.micro_batch_assignment import shares, soonest, split
+from reknit.events import JobSubmitted, ShardsPlanned, Terms, WorkerPulse
+from reknit.sampling.micro_batch_assignment import shares, soonest, split
 from reknit.services.shards.decide import decide
 from reknit.services.shards.pace import by_speed, gain_of, predicted
 from reknit.services.shards.view import View

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointRestored,
     DrainAsked,
     JobFinished,
@@ -19,7 +19,7 @@ from reknit.core.events import (
     WorkerCaughtUp,
     WorkerLeaving,
 )
-from reknit.core.samples.micro_batch_assignment import covers
+from reknit.sampling.micro_batch_assignment import covers
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
 from support.services.desk import Desk
@@ -334,7 +334,7 @@ def test_of_two_services_one_plan_counts() -> None:
 
 
 def _told(log: Desk[View], event: object) -> object:
-    from reknit.core.service.service import Told
+    from reknit.service_runner.service import Told
 
     return Told("j", event, log.now, seq=len(log.log), trace="t")
 

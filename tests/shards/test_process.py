@@ -7,17 +7,9 @@ import statistics
 import time
 from pathlib import Path
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import (
-    JobSubmitted,
-    Range,
-    ShardsPlanned,
-    StepsCommitted,
-    Terms,
-    WorkerCaughtUp,
-    WorkerLeaving,
-)
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import JobSubmitted, Range, ShardsPlanned, StepsCommitted, Terms, WorkerCaughtUp, WorkerLeaving
 from support.buses import joined, until
 from support.services.history import member, registered, world
 from support.services.service_process import ServiceProcess, ready

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from reknit.core.events import AgentLeft, NodePulse, WorldChanged
+from reknit.events import AgentLeft, NodePulse, WorldChanged
 from reknit.simulation.clock import Clock
 from reknit.simulation.network import Network
 from reknit.simulation.processes.broker import Broker, Entry

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import NodeHeld
+from reknit.events import NodeHeld
 from reknit.gossip.preset import TRAIN, Preset
 from reknit.services.membership.detection.failure_batching import LONGEST_BURST
 from reknit.simulation.cluster import Cluster

@@ -8,11 +8,11 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from reknit.core.broker.nats_server import MAX_PAYLOAD
-from reknit.core.events import WorldChanged
-from reknit.core.service.reducer_types import Decision, Out, Tick, Told
+from reknit.events import WorldChanged
 from reknit.gossip.members import view as gossip_view
 from reknit.gossip.members.rumour import State, said
+from reknit.launcher.broker.nats_server import MAX_PAYLOAD
+from reknit.service_runner.reducer_types import Decision, Out, Tick, Told
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
 from reknit.simulation import invariants as invariants_of

@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from reknit.core.events import Member, Terms, WorldChanged
-from reknit.core.run.ring_repair_without_broker import Death, left_out, name_in_ring
-from reknit.core.samples.sample_order import course_of
-from reknit.core.settings.child_process_env import Endpoint, WorkerContext
-from reknit.worker.events.event_sink import Outlet
-from reknit.worker.thread_exchange import shared_state
-from reknit.worker.thread_exchange.shared_state import SharedState
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.events import Member, Terms, WorldChanged
+from reknit.run.ring_repair_without_broker import Death, left_out, name_in_ring
+from reknit.sampling.sample_order import course_of
+from reknit.worker.ring import shared_state
+from reknit.worker.ring.event_sink import Outlet
+from reknit.worker.ring.shared_state import SharedState
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "300"))
 COURSE = course_of(Terms(slots=1, micro_batch=1, samples=8, epochs=1, seed=0))

@@ -8,10 +8,10 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from reknit.core.events import JobSubmitted
-from reknit.core.run import lifecycle
-from reknit.core.run.lifecycle import Begin, Comer, Join, Late
-from reknit.worker.thread_exchange.save_before_leave import LastSave
+from reknit.events import JobSubmitted
+from reknit.run import lifecycle
+from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.worker.ring.save_before_leave import LastSave
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 80

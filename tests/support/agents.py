@@ -15,10 +15,10 @@ from typing import Literal, TypeVar
 
 import psutil
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.errors import ControlPlaneUnreachable
-from reknit.core.events import (
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import AGENT, AgentContext, Endpoint, to_env
+from reknit.events import (
     Event,
     JobFinished,
     JobSubmitted,
@@ -29,7 +29,7 @@ from reknit.core.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.core.settings.child_process_env import AGENT, AgentContext, Endpoint, to_env
+from reknit.runtime.errors import ControlPlaneUnreachable
 
 E = TypeVar("E")
 PATIENCE = 30.0
@@ -85,7 +85,7 @@ class AgentUnderTest:
             [sys.executable, "-P", "-m", "reknit.worker.agent"],
             # most scripts here do not need torch: an agent is up three times sooner without
             env=os.environ
-            | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.session.process_main"}
+            | {AGENT: to_env(self.context), "REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
             | (env or {}),
             stdout=self.out.open("ab") if stdout is None else stdout,
             stderr=self.err.open("ab"),

@@ -8,10 +8,10 @@ import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from reknit.core.broker.nats_server import Broker, binary
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import JobScaled
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import JobScaled
+from reknit.launcher.broker.nats_server import Broker, binary
 
 DEADLINE = 30.0
 """Seconds after which a test gives up waiting; nothing is ever expected to need nearly that long."""

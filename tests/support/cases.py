@@ -20,7 +20,7 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import Dataset, TensorDataset
 
-from reknit.core.samples.sample_order import Course
+from reknit.sampling.sample_order import Course
 
 SEED = 3
 

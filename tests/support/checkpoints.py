@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from reknit.core.checkpoint.manifest import (
+from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     Manifest,
     StoredFile,
@@ -19,10 +19,10 @@ from reknit.core.checkpoint.manifest import (
     verify,
     write_manifest,
 )
-from reknit.core.checkpoint.newest import newest
-from reknit.core.checkpoint.tensor_layout import chunk_count
-from reknit.core.events import CheckpointFailed, CheckpointWritten
-from reknit.worker.checkpoint.chunk_writer import Writer
+from reknit.checkpoint.newest import newest
+from reknit.checkpoint.tensor_layout import chunk_count
+from reknit.events import CheckpointFailed, CheckpointWritten
+from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.snapshot import Snapshot
 from reknit.worker.state.tracked import Tracked
 from support.worker.flat_state import copy_out, describe

@@ -14,13 +14,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from reknit.core.broker.nats_server import binary
-from reknit.core.errors import ReknitError
-from reknit.core.nats_connection.connection import Connection
-from reknit.core.nats_connection.key_login import KeyLogin
-from reknit.core.security import authority
-from reknit.core.security.key_file import key_path
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.nats_connection.connection import Connection
+from reknit.bus.nats_connection.key_login import KeyLogin
+from reknit.config.child_process_env import Endpoint
+from reknit.launcher.broker.nats_server import binary
+from reknit.runtime.errors import ReknitError
+from reknit.security import authority
+from reknit.security.key_file import key_path
 
 CONFIG = Path(__file__).parents[2] / "infra" / "nats" / "cluster.conf"
 

@@ -16,13 +16,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from reknit.core.checkpoint.commit import commit
-from reknit.core.checkpoint.manifest import MANIFEST, assign, file_numbers, is_checkpoint_file
-from reknit.core.checkpoint.restore import newest_state
-from reknit.core.checkpoint.tensor_layout import chunk_count
-from reknit.core.events import CheckpointWritten
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.manifest import MANIFEST, assign, file_numbers, is_checkpoint_file
+from reknit.checkpoint.restore import newest_state
+from reknit.checkpoint.tensor_layout import chunk_count
+from reknit.events import CheckpointWritten
 from reknit.services.checkpoint import disk
-from reknit.worker.checkpoint.chunk_writer import Writer
+from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.checkpoints import CHUNK, JOB, RUN, Model, manifest_of, snapshot

@@ -28,18 +28,10 @@ from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from typing import Any, Self
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import (
-    Event,
-    JobSubmitted,
-    Member,
-    WorkerCaughtUp,
-    WorkerPulse,
-    WorkerRegistered,
-    WorldChanged,
-)
-from reknit.core.settings.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.events import Event, JobSubmitted, Member, WorkerCaughtUp, WorkerPulse, WorkerRegistered, WorldChanged
 
 WITHIN = 60.0
 
@@ -269,7 +261,7 @@ def server() -> ForkServerContext:
     """The server that workers are forked from; it has everything loaded that scripts need."""
     context = multiprocessing.get_context("forkserver")
     # the first optimizer made in a process imports torch._dynamo, for seconds
-    context.set_forkserver_preload(["torch", "torch._dynamo", "reknit", "reknit.worker.session.ring_api"])
+    context.set_forkserver_preload(["torch", "torch._dynamo", "reknit", "reknit.worker.training.ring_api"])
     return context
 
 
@@ -278,7 +270,7 @@ def _work(context: str, folder: str, script: str, at: tuple[int, int] | None, op
     import torch
 
     import reknit
-    from reknit.worker.session import current_session
+    from reknit.worker.training import current_session
 
     torch.set_num_threads(1)
     # as workers have it: a script may have loader processes, and they are forks

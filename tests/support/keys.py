@@ -9,12 +9,12 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from reknit.core.discovery.address import split
-from reknit.core.nats_connection.connection import Connection
-from reknit.core.nats_connection.key_login import KeyLogin
-from reknit.core.security import authority
-from reknit.core.security.key_file import key_path
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.nats_connection.connection import Connection
+from reknit.bus.nats_connection.key_login import KeyLogin
+from reknit.config.child_process_env import Endpoint
+from reknit.config.discovery.address import split
+from reknit.security import authority
+from reknit.security.key_file import key_path
 
 JOB, OTHER = "Mine", "other"
 

@@ -18,7 +18,7 @@ import psutil
 from support.agents import until
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
-WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.session.process_main"}
+WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.training.process_main"}
 """Environment of a run whose script needs no torch: its agent is ready three times sooner."""
 
 

@@ -35,26 +35,26 @@ if __name__ == "__main__":
     import atheris
 
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
+    from reknit.bus.envelope import opened
+    from reknit.bus.nats_connection import stored_message
+    from reknit.checkpoint import manifest, restore
+    from reknit.checkpoint.formats import find_weight_files, state_dicts
+    from reknit.checkpoint.tensor_layout import Index
     from reknit.cli.commands.inspect import trace
-    from reknit.cli.launch import parse_cloud_notices
-    from reknit.core import msgpack_codec as codec
-    from reknit.core.bus.envelope import opened
-    from reknit.core.checkpoint import manifest, restore
-    from reknit.core.checkpoint.tensor_layout import Index
-    from reknit.core.discovery import address, host_list, labels
-    from reknit.core.errors import MALFORMED, ReknitError
-    from reknit.core.events import AREAS
-    from reknit.core.nats_connection import stored_message
-    from reknit.core.security import authority, key_file
-    from reknit.core.settings import home, resolve, scaling_goal
-    from reknit.formats import find_weight_files, state_dicts
+    from reknit.config import home, resolve, scaling_goal
+    from reknit.config.discovery import address, host_list, labels
+    from reknit.events import AREAS
     from reknit.gossip.packets.codec import Seal
     from reknit.gossip.packets.message import Packet
+    from reknit.launcher import parse_cloud_notices
+    from reknit.runtime import msgpack_codec as codec
+    from reknit.runtime.errors import MALFORMED, ReknitError
+    from reknit.security import authority, key_file
     from reknit.services.monitor.page_server import actions
-    from reknit.worker.joining import peer_connection
-    from reknit.worker.links import frames, mutual_tls, peer_authentication
+    from reknit.worker.collective import buffer_schema, pieces, resend_result, step_agreement
+    from reknit.worker.links import frames, mutual_tls, peer_authentication, peer_connection
     from reknit.worker.links.encrypted_socket import EncryptedSocket
-    from reknit.worker.ring import buffer_schema, pieces, recovery_decision, resend_result, step_agreement
+    from reknit.worker.ring import recovery_decision
     from reknit.worker.state import serialization, value_bytes
     from reknit.worker.state.tracked import Tracked
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from reknit.core import events, msgpack_codec
+from reknit import events
+from reknit.runtime import msgpack_codec
 
 CORPUS = Path(__file__).parents[1] / "core" / "corpus"
 

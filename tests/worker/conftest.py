@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.launcher.broker.nats_server import Broker
 
 
 @pytest.fixture(autouse=True)

@@ -8,12 +8,12 @@ import signal
 import sys
 from multiprocessing import process
 
-from reknit.core import log, telemetry
-from reknit.core.errors import ReknitError
-from reknit.core.prctl import adopt_orphans
-from reknit.core.settings import socket_folder
-from reknit.core.settings.child_process_env import AGENT, AgentContext, from_env
-from reknit.core.wording import some
+from reknit.config import socket_folder
+from reknit.config.child_process_env import AGENT, AgentContext, from_env
+from reknit.runtime import log, telemetry
+from reknit.runtime.errors import ReknitError
+from reknit.runtime.prctl import adopt_orphans
+from reknit.runtime.wording import some
 from reknit.worker.agent.app import Agent
 from reknit.worker.agent.cleanup.last_will import LastWill
 from reknit.worker.process.foreign_launcher_env import strays

@@ -14,17 +14,17 @@ from typing import Any
 
 import psutil
 
-from reknit.core.background_tasks import Tasks
-from reknit.core.bus import timer_coalescing
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.discovery.address import split
-from reknit.core.errors import ReknitError
-from reknit.core.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodePulse, WorkerPulse
-from reknit.core.settings.child_process_env import AgentContext
+from reknit.bus import timer_coalescing
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import AgentContext
+from reknit.config.discovery.address import split
+from reknit.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodePulse, WorkerPulse
 from reknit.gossip.happening import Happening
 from reknit.gossip.preset import PRESETS
+from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.errors import ReknitError
 from reknit.worker.process import liveness_lock, packages_to_preload
-from reknit.worker.state.node_memory import NodeMemory
+from reknit.worker.process.node_memory import NodeMemory
 
 from . import procfs
 from .cleanup.dead_worker_processes import Remains

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import TypedDict
 
-from reknit.core.settings.settings import usable_cores
-from reknit.worker.state.available_memory import free_memory
+from reknit.config.settings import usable_cores
+from reknit.worker.process.available_memory import free_memory
 
 from .procfs import resident_bytes
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.core.discovery.address import join
-from reknit.core.events import JobSubmitted, RankError, WorkerPulse, WorldChanged
-from reknit.core.settings.child_process_env import AgentContext
+from reknit.config.child_process_env import AgentContext
+from reknit.config.discovery.address import join
+from reknit.events import JobSubmitted, RankError, WorkerPulse, WorldChanged
 from reknit.worker.restart import channel, output
 from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store

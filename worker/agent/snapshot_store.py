@@ -7,9 +7,9 @@ import os
 import threading
 from typing import TYPE_CHECKING
 
-from reknit.core.settings.child_process_env import RunContext
-from reknit.worker.joining.peer_server import SideServer
+from reknit.config.child_process_env import RunContext
 from reknit.worker.links.mutual_tls import MutualTls
+from reknit.worker.links.peer_server import SideServer
 from reknit.worker.restart import snapshot_transfer
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch.utils.data import default_collate
 
-from reknit.core.errors import UnsupportedInRingMode, UsageError
-from reknit.core.events import Content
-from reknit.core.samples.drawn_order import Drawn
-from reknit.core.samples.sample_order import Course, slot_seed
-from reknit.core.samples.stream_position import LaneNote
+from reknit.events import Content
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.sampling.drawn_order import Drawn
+from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.stream_position import LaneNote
 
 from . import dataset_fingerprint, script_random_generators
 from .count_samples_in_batch import size_of

@@ -6,8 +6,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from reknit.core.errors import UsageError
-from reknit.core.samples.sample_order import Course
+from reknit.runtime.errors import UsageError
+from reknit.sampling.sample_order import Course
 
 from .batches import Batches, Collate, length_of
 from .loader import loader_batches

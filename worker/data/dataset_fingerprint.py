@@ -12,10 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from reknit.core.events import Content
-from reknit.core.samples.dataset_content import FEW, TIERS, combine
-from reknit.core.samples.permutation import permute
-from reknit.core.samples.sample_order import slot_seed
+from reknit.events import Content
+from reknit.sampling.dataset_content import FEW, TIERS, combine
+from reknit.sampling.permutation import permute
+from reknit.sampling.sample_order import slot_seed
 
 from . import content_digest
 

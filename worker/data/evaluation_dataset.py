@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from reknit.core.errors import UnsupportedInRingMode, UsageError
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 
 from .batches import Collate
 from .loader import loader_batches

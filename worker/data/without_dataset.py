@@ -7,8 +7,8 @@ import dataclasses
 import numpy as np
 import torch
 
-from reknit.core.events import Content
-from reknit.core.samples.sample_order import Course, slot_seed
+from reknit.events import Content
+from reknit.sampling.sample_order import Course, slot_seed
 
 from .batches import Batches, Fetched
 

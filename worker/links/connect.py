@@ -8,7 +8,7 @@ import socket
 import time
 from collections.abc import Callable
 
-from reknit.core.discovery.address import split
+from reknit.config.discovery.address import split
 
 from .long_path import choose_congestion_control
 

@@ -7,7 +7,7 @@ import socket
 import time
 from collections.abc import Callable
 
-from reknit.core.errors import ReknitError
+from reknit.runtime.errors import ReknitError
 
 from . import peer_authentication
 from .connect import SLICE, connect

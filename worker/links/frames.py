@@ -18,7 +18,7 @@ import struct
 import msgspec
 import xxhash
 
-from reknit.core.errors import WireError
+from reknit.runtime.errors import WireError
 
 MAGIC = b"RKN3"
 HEADER = struct.Struct("<4sBB2xIIIIqII")

@@ -19,8 +19,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from reknit.core.errors import ReknitError, WireError
-from reknit.worker.state.large_buffers import Buffer
+from reknit.runtime.errors import ReknitError, WireError
+from reknit.runtime.large_buffers import Buffer
 
 from . import frames, long_path, shared_memory
 from .frames import Header, Kind

@@ -14,9 +14,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from reknit.core import log
-from reknit.core.discovery.address import join
-from reknit.core.discovery.address_family import family_of
+from reknit.config.discovery.address import join
+from reknit.config.discovery.address_family import family_of
+from reknit.runtime import log
 
 from . import peer_authentication
 from .long_path import choose_congestion_control

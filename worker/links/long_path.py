@@ -11,7 +11,7 @@ import functools
 import socket
 import struct
 
-from reknit.core import log
+from reknit.runtime import log
 
 LONG = 0.002  # seconds there and back; nothing is changed within a data centre
 _MIN_RTT = struct.Struct("=148xI")  # tcpi_min_rtt of Linux's tcp_info, microseconds

@@ -18,8 +18,8 @@ import socket
 import ssl
 from typing import Any
 
-from reknit.core.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
-from reknit.core.settings.child_process_env import RunContext
+from reknit.config.child_process_env import RunContext
+from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
 
 from .encrypted_socket import KEY, EncryptedSocket
 from .peer_authentication import Connection, Refused, receive_message, send_message

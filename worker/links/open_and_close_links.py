@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from reknit.core.events import Member
-from reknit.core.run.ring_repair_without_broker import name_in_ring
-from reknit.core.settings.child_process_env import WorkerContext
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import Member
+from reknit.run.ring_repair_without_broker import name_in_ring
 
 from .connect_neighbours import WorldMoved, link_next, take_previous
 from .link import Link

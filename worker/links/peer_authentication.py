@@ -22,8 +22,8 @@ import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import ReknitError, WireError
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import ReknitError, WireError
 
 if TYPE_CHECKING:  # agents use this file too, and do without numpy
     from .shared_memory import Incoming

@@ -18,7 +18,7 @@ import socket
 
 import numpy as np
 
-from reknit.worker.state.large_buffers import Buffer
+from reknit.runtime.large_buffers import Buffer
 
 from .frames import LARGE_PIECE
 

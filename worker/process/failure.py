@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import traceback
 
-from reknit.core.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration
-from reknit.core.events import WorkerFailed
+from reknit.events import WorkerFailed
+from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration
 
 
 class Left(SystemExit):

@@ -10,8 +10,8 @@ import os
 import threading
 from collections.abc import Callable
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.child_process_env import RANK
+from reknit.config.child_process_env import RANK
+from reknit.runtime.errors import UsageError
 
 _convert: Callable[[str], None] | None = None
 _rank_pid = 0

@@ -24,8 +24,8 @@ from typing import Any
 
 import msgspec
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
 
 from . import script_snapshot
 from .script_snapshot import is_the_users

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 
-from reknit.core.errors import UnsupportedInRingMode
+from reknit.runtime.errors import UnsupportedInRingMode
 
 EARLY = 10
 """Steps at the beginning of a run in which a script is refused: later it has trained for too long."""

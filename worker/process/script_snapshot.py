@@ -24,8 +24,8 @@ from typing import IO
 
 import xxhash
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
 
 _LARGEST = 4 << 20
 """Bytes of a module from which on it is data rather than a script."""

@@ -10,8 +10,8 @@ from typing import Literal
 
 import msgspec
 
-from reknit.core import msgpack_codec
-from reknit.core.events import CheckpointCommitted, CheckpointFailed, RankError, Stall
+from reknit.events import CheckpointCommitted, CheckpointFailed, RankError, Stall
+from reknit.runtime import msgpack_codec
 
 _MAX_MESSAGE_BYTES = 128 * 1024
 

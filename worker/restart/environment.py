@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from reknit.core.discovery.address import split
-from reknit.core.errors import UsageError
-from reknit.core.events import WorldChanged
-from reknit.core.settings.child_process_env import RankOptions
+from reknit.config.child_process_env import RankOptions
+from reknit.config.discovery.address import split
+from reknit.events import WorldChanged
+from reknit.runtime.errors import UsageError
 
 
 def rank_environment(

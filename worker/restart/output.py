@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from reknit.core.settings.child_process_env import RankOptions
+from reknit.config.child_process_env import RankOptions
 
 STREAM_NAMES = {1: "stdout", 2: "stderr"}
 _PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"

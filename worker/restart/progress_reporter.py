@@ -17,7 +17,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from reknit.core.events import Stall
+from reknit.events import Stall
 from reknit.worker.process.script_runner import is_launcher_frame
 
 from . import _compat, channel

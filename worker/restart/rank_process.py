@@ -1,6 +1,6 @@
 """The life of a rank process: wait for a rank, then run the script as ``python -u script.py`` would under torchrun.
 
-If the script selects ring mode, the process becomes a ring worker and continues in ``worker/session/process_main.py``.
+If the script selects ring mode, the process becomes a ring worker and continues in ``worker/training/process_main.py``.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
-from reknit.core import process_title
-from reknit.core.events import RankError
-from reknit.core.non_utf8_text import for_os
-from reknit.core.prctl import die_with_parent
-from reknit.core.settings.child_process_env import RANK, WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import RANK, WORKER, WorkerContext, from_env
+from reknit.events import RankError
+from reknit.runtime import process_title
+from reknit.runtime.non_utf8_text import for_os
+from reknit.runtime.prctl import die_with_parent
 from reknit.worker.process import mode, packages_to_preload, script_runner
-from reknit.worker.session import process_main
+from reknit.worker.training import process_main
 
 from . import channel
 from .progress_reporter import ProgressReporter, process_group_exists

@@ -6,9 +6,9 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 
-from reknit.core.events import Member
-from reknit.core.settings.child_process_env import RunContext
-from reknit.worker.joining import peer_connection
+from reknit.config.child_process_env import RunContext
+from reknit.events import Member
+from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
 

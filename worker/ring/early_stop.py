@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from reknit.core.events import Range
+from reknit.events import Range
+from reknit.worker.collective import step_agreement
+from reknit.worker.collective.step_agreement import Settled, Wishes
 
-from . import step_agreement
 from .recovery_decision import heal
-from .step_agreement import Settled, Wishes
 
 
 def settle(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import xxhash
 
-from reknit.worker.state.large_buffers import Buffer
+from reknit.runtime.large_buffers import Buffer
 
 
 def follow(chain: int, buffer: Buffer) -> int:

@@ -21,7 +21,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Literal
 
-from reknit.core.errors import ReknitError
+from reknit.runtime.errors import ReknitError
 
 What = Literal["result", "weights", "state"]
 """result: of a step, by its chain; weights: parameters and buffers; state: these and the optimizer's tensors."""

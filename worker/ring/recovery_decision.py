@@ -9,12 +9,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from reknit.core.events import Range
-from reknit.core.samples import micro_batch_assignment
+from reknit.events import Range
+from reknit.sampling import micro_batch_assignment
+from reknit.worker.collective import step_agreement
+from reknit.worker.collective.step_agreement import Plan
 
-from . import majority_vote, step_agreement
+from . import majority_vote
 from .majority_vote import Diverged, Wrong
-from .step_agreement import Plan
 
 __all__ = ["Decision", "Diverged", "Entry", "agreed", "decide", "heal"]
 

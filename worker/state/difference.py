@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from reknit.core import msgpack_codec
-from reknit.core.checkpoint.tensor_layout import Layout
-from reknit.formats.non_tensor_codec import decode
+from reknit.checkpoint.formats.non_tensor_codec import decode
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.runtime import msgpack_codec
 
 from .tracked import Tracked
 

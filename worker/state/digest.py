@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 import torch
 import xxhash
 
-from reknit.core.checkpoint.tensor_layout import Layout
-from reknit.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.tensor_layout import Layout
 
 from .serialization import capture
 from .tracked import Tracked

@@ -19,11 +19,11 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from reknit.core.errors import StateError
+from reknit.runtime.errors import StateError
+from reknit.worker.process import node_memory
+from reknit.worker.process.available_memory import free_memory
+from reknit.worker.process.node_memory import HEAD, Sealed
 
-from . import node_memory
-from .available_memory import free_memory
-from .node_memory import HEAD, Sealed
 from .snapshot import SnapshotMemory
 
 _PIECE = 4 * 1024 * 1024  # hashed at a time

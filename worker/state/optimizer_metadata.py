@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from reknit.core.errors import StateError
+from reknit.runtime.errors import StateError
 
 from .tracked import Tracked
 

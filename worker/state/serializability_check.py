@@ -14,8 +14,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
-from reknit.core.errors import StateError
-from reknit.formats.non_tensor_codec import Encoder, check_tensor
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor
+from reknit.runtime.errors import StateError
 
 from .tracked import Stateful, Tracked
 

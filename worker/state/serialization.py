@@ -18,11 +18,11 @@ import numpy.typing as npt
 import torch
 import xxhash
 
-from reknit.core import msgpack_codec
-from reknit.core.checkpoint.tensor_layout import Entry, Layout, aligned
-from reknit.core.errors import StateError, WireError
-from reknit.formats.model_config import config_files, is_parallel
-from reknit.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named, size_of
+from reknit.checkpoint.formats.model_config import config_files, is_parallel
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named, size_of
+from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError, WireError
 
 from .optimizer_metadata import alike, check_order, load_object, regroup
 from .tracked import OURS, Place, Tracked, signature_line

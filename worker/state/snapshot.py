@@ -28,12 +28,12 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from reknit.core import log
-from reknit.core.checkpoint.tensor_layout import Layout
-from reknit.core.errors import StateError
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.runtime import log
+from reknit.runtime.errors import StateError
+from reknit.runtime.large_buffers import anonymous
+from reknit.worker.process.available_memory import free_memory
 
-from .available_memory import free_memory
-from .large_buffers import anonymous
 from .serialization import Capture, capture, write
 from .tracked import Tracked
 

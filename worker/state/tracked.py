@@ -19,8 +19,8 @@ from typing import Any, Literal, Protocol, runtime_checkable
 
 import torch
 
-from reknit.core.errors import StateError, UsageError
-from reknit.formats.non_tensor_codec import check_tensor, dtype_name
+from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
+from reknit.runtime.errors import StateError, UsageError
 
 from .module_settings import ModuleSettings
 
@@ -107,7 +107,7 @@ class Tracked:
         self.objects: dict[str, object] = {}
         self.modules: dict[str, torch.nn.Module] = {}  # those of them that are modules
         self.others: dict[str, Stateful] = {}  # all that are none
-        # names of objects that the script has not tracked itself (`worker/script/untracked_trainers.py`)
+        # names of objects that the script has not tracked itself (`worker/training/script/untracked_trainers.py`)
         self.found: set[str] = set()
         self.caches: set[str] = set()  # names of buffers that are none of the state: see `buffers`
         # why nobody could go on from this state, though all of it can travel; empty if there is nothing

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, TypeAlias
 
-from reknit.core.events import Evidence, EvidenceSource
+from reknit.events import Evidence, EvidenceSource
 
 Channel: TypeAlias = Literal["process", "broker", "dial", "ring", "work", "kernel", "peers"]
 

@@ -9,7 +9,7 @@ no other member is between life and death (Rapid's rule: cut when some are high 
 
 from __future__ import annotations
 
-from reknit.core.events import Member
+from reknit.events import Member
 from reknit.services.membership.state.view import Record, Sight
 
 from .failure_detector import Verdict

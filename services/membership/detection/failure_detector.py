@@ -9,8 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from reknit.core.events import Evidence, Member, WorkerPulse
-from reknit.core.wording import some
+from reknit.events import Evidence, Member, WorkerPulse
+from reknit.runtime.wording import some
 from reknit.services.membership.state.phi import SLOW
 from reknit.services.membership.state.view import Record, Sight, Worker, node_key
 

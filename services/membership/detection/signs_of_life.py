@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     Event,
     NodePulse,

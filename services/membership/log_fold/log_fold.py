@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     Alert,
@@ -30,7 +30,7 @@ from reknit.core.events import (
     TargetsSet,
     WorldChanged,
 )
-from reknit.core.run import lifecycle
+from reknit.run import lifecycle
 from reknit.services.membership.detection.evidence_kinds import observe
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.events import WorkerRefused, WorkerRegistered
+from reknit.events import WorkerRefused, WorkerRegistered
 from reknit.services.membership.detection.evidence_kinds import observe
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
-from reknit.core.events import (
+from reknit.events import (
     Event,
     Terms,
     WorkerCaughtUp,
@@ -24,7 +24,7 @@ from reknit.core.events import (
     WorkerStuck,
     WorkerUnreachable,
 )
-from reknit.core.samples.sample_order import known_course
+from reknit.sampling.sample_order import known_course
 from reknit.services.membership.detection.evidence_kinds import observe
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.record_updates import alive, change, end, found, put

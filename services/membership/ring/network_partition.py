@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from reknit.core.events import Evidence, Member
+from reknit.events import Evidence, Member
 from reknit.services.membership.detection.evidence_kinds import observe
 from reknit.services.membership.state.linkage import Linkage
 from reknit.services.membership.state.view import Worker

@@ -19,7 +19,7 @@ from typing import Literal
 
 import msgspec
 
-from reknit.core.events import Member
+from reknit.events import Member
 from reknit.services.membership.state.linkage import Link, Linkage
 from reknit.services.membership.state.linkage import links as ring_links
 from reknit.services.membership.state.view import Worker

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.core.events import Member, ModeSelected, NodeReady, WorkerExited, WorkerFailed
+from reknit.events import Member, ModeSelected, NodeReady, WorkerExited, WorkerFailed
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

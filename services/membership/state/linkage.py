@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Collection, Sequence
 from typing import TypeAlias
 
-from reknit.core.events import Member, RingBroken
+from reknit.events import Member, RingBroken
 
 Link: TypeAlias = tuple[str, str]
 """Who dials, and whom. A path that is cut fails both ways; a firewall may let one of them through."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import math
 
-from reknit.core.events.heartbeats import INTERVAL
+from reknit.events.heartbeats import INTERVAL
 
 LATE = 2.0  # once in a hundred by chance: enough where the node's neighbours say independently that it does not answer
 SLOW = 3.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.events import (
+from reknit.events import (
     AgentLeft,
     Event,
     RingBroken,
@@ -18,7 +18,7 @@ from reknit.core.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.core.service.reducer_types import Opening
+from reknit.service_runner.reducer_types import Opening
 from reknit.services.membership.state.view import Record, Sight
 
 LEAD = 0.001  # seconds between noticing something and saying it: what noticed it first still lies within its trace

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Collection, Mapping
 from typing import Literal
 
-from reknit.core.events import (
+from reknit.events import (
     Alert,
     Content,
     Evidence,
@@ -28,7 +28,7 @@ from reknit.core.events import (
     WorkerPulse,
     WorldChanged,
 )
-from reknit.core.run import lifecycle
+from reknit.run import lifecycle
 
 from .attempts import Attempts
 from .damping import Damper

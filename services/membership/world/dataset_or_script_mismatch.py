@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from reknit.core.events import Content, WorkerRegistered
-from reknit.core.samples.dataset_content import differing
+from reknit.events import Content, WorkerRegistered
+from reknit.sampling.dataset_content import differing
 from reknit.services.membership.state.view import Life, Record, Sight, Worker
 
 from .quorum_and_size import may_begin

@@ -10,8 +10,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from reknit.core.discovery import match
-from reknit.core.events import ListedHost
+from reknit.config.discovery import match
+from reknit.events import ListedHost
 from reknit.services.membership.ring.topology import natural
 from reknit.services.membership.state.view import Node, Record
 

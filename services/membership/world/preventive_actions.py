@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.events import Alert, DrainAsked, JobScaled
-from reknit.core.settings.scaling_goal import parse
+from reknit.config.scaling_goal import parse
+from reknit.events import Alert, DrainAsked, JobScaled
 from reknit.services.membership.state.record_updates import put
 from reknit.services.membership.state.view import Record
 

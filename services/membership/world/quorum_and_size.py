@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Literal
 
-from reknit.core.events import JobSubmitted, Member
+from reknit.events import JobSubmitted, Member
 from reknit.services.membership.ring import topology
 from reknit.services.membership.ring.ring_order import first_order, next_order
 from reknit.services.membership.ring.topology import natural

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Sequence
 
-from reknit.core.events import JobFinished, Member
+from reknit.events import JobFinished, Member
 from reknit.services.membership.detection.signs_of_life import node_is_gone
 from reknit.services.membership.state.damping import FROM_OUTSIDE
 from reknit.services.membership.state.view import Failure, Record, Sight
@@ -19,7 +19,7 @@ RETRIES = 3  # restarts after failures of the same kind without progress
 NEAR = 10  # committed steps within which failures at one step count as the same poison
 FAR = 1000  # the same where workers disagree: that may take a while
 AT_ONCE = 5.0  # seconds after which a run that was stopped at once ends even if not every process was reported gone
-_REFUSAL = "reknit.core.errors.UsageError: "
+_REFUSAL = "reknit.runtime.errors.UsageError: "
 _FOLLOW_UPS = frozenset(
     {
         "BrokenPipeError",

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from reknit.core.events import Evidence, Member
-from reknit.core.status.describe_worker_counts import headcount
+from reknit.events import Evidence, Member
 from reknit.services.membership.detection.failure_detector import Verdict
 from reknit.services.membership.state.damping import Kept
 from reknit.services.membership.state.view import Record, Worker
+from reknit.status.describe_worker_counts import headcount
 
 _LISTED = 4
 _BRIEFLY = {

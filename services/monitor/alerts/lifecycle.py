@@ -12,9 +12,9 @@ from collections.abc import Collection, Mapping
 
 from msgspec import structs
 
-from reknit.core.events import Alert
-from reknit.core.service.reducer_types import Out, not_on_the_way
-from reknit.core.status.status import Key, Status
+from reknit.events import Alert
+from reknit.service_runner.reducer_types import Out, not_on_the_way
+from reknit.status.status import Key, Status
 
 from .finding import Finding
 

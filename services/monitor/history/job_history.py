@@ -6,7 +6,7 @@ import dataclasses
 import math
 from collections.abc import Mapping
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointCommitted,
     CheckpointDeleted,
     EvaluationFinished,
@@ -14,7 +14,7 @@ from reknit.core.events import (
     StepsCommitted,
     WorldChanged,
 )
-from reknit.core.status.status import Status
+from reknit.status.status import Status
 
 from .downsampled_series import Point, Series, add, along_steps, between
 from .world_changes import Changes

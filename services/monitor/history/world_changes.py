@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Literal
 
-from reknit.core.events import (
+from reknit.events import (
     AgentLeft,
     Event,
     RingBroken,
@@ -26,7 +26,7 @@ from reknit.core.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.core.wording import counted
+from reknit.runtime.wording import counted
 
 MOST_CHANGES = 500
 MOST_SIGNS = 40  # of what was seen lately

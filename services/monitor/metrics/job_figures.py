@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from reknit.core.status.json_report import report
-from reknit.core.status.status import GONE
 from reknit.services.monitor.view import View
+from reknit.status.json_report import report
+from reknit.status.status import GONE
 
 from .sheet import Sheet
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from reknit.core import log
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ReknitError
+from reknit.bus.bus import Bus
+from reknit.runtime import log
+from reknit.runtime.errors import ReknitError
 
 from .per_process_metrics import Process, services_in
 

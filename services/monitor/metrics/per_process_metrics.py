@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from reknit.core.status.status import GONE, Status
+from reknit.status.status import GONE, Status
 
 from .sheet import Sheet
 

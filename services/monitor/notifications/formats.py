@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 import xxhash
 
-from reknit.core.status.alerts import AlertGroup, grouped
-from reknit.core.wording import counted
+from reknit.runtime.wording import counted
+from reknit.status.alerts import AlertGroup, grouped
 
 from .notice import SEVERITIES, Notice
 

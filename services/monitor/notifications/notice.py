@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.core.events import Alert
+from reknit.events import Alert
 
 SEVERITIES = ("info", "warning", "critical")
 

@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
-from reknit.core import log
-from reknit.core.background_tasks import Tasks
+from reknit.runtime import log
+from reknit.runtime.background_tasks import Tasks
 
 from .notice import Notice
 from .sender import Sender

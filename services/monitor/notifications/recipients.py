@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from reknit.core.errors import UsageError
-from reknit.core.wording import did_you_mean
+from reknit.runtime.errors import UsageError
+from reknit.runtime.wording import did_you_mean
 
 from .command import running
 from .formats import FORMATS, format_for

@@ -9,7 +9,7 @@ from itertools import groupby
 
 import stamina
 
-from reknit.core import log
+from reknit.runtime import log
 
 from .notice import Notice
 

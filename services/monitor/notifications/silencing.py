@@ -9,8 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping
 
-from reknit.core.status.alerts import silenced_until
-from reknit.core.status.status import Key, Status
+from reknit.status.alerts import silenced_until
+from reknit.status.status import Key, Status
 
 from .notice import Notice
 

@@ -11,8 +11,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.home import write_private
+from reknit.config.home import write_private
+from reknit.runtime.errors import UsageError
 
 TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a name
 

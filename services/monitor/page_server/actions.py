@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from reknit.core.errors import MALFORMED, UsageError
-from reknit.core.events import Event, JobStopAsked
-from reknit.core.status import validate_request
-from reknit.core.status.status import Status
+from reknit.events import Event, JobStopAsked
+from reknit.runtime.errors import MALFORMED, UsageError
+from reknit.status import validate_request
+from reknit.status.status import Status
 
 FROM_PAGE = "asked on the page"
 LONGEST = 7 * 86400.0  # seconds of a silence

@@ -6,9 +6,9 @@ import dataclasses
 import math
 from collections.abc import Iterable, Sequence
 
-from reknit.core.status.status import Status
 from reknit.services.monitor.history.downsampled_series import Point, Series, between, speed
 from reknit.services.monitor.history.job_history import History
+from reknit.status.status import Status
 
 from .job_snapshot import Plain
 

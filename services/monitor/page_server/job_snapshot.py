@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from reknit.core.status.json_report import report
-from reknit.core.status.status import Status
 from reknit.services.monitor.history.job_history import History, Run
 from reknit.services.monitor.history.world_changes import Change
 from reknit.services.monitor.view import View
+from reknit.status.json_report import report
+from reknit.status.status import Status
 
 Plain = dict[str, Any]
 LASTING = 2.0  # seconds in a phase from which on it is worth telling: else it is another one each time we look

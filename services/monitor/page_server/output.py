@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ReknitError
-from reknit.core.settings.home import Home
-from reknit.core.settings.worker_log_tail import newest_lines, service_of
+from reknit.bus.bus import Bus
+from reknit.config.home import Home
+from reknit.config.worker_log_tail import newest_lines, service_of
+from reknit.runtime.errors import ReknitError
 from reknit.services.monitor.view import View
 
 PATIENCE = 1.5  # seconds for an agent to answer

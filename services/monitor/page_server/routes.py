@@ -25,8 +25,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from reknit.core.errors import ReknitError
-from reknit.core.events import Event
+from reknit.events import Event
+from reknit.runtime.errors import ReknitError
 from reknit.services.monitor.view import View
 
 from . import chart_data

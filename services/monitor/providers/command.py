@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.services.monitor import user_command
 
 from .provider import Wanted

@@ -17,7 +17,7 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 
 from .provider import Wanted
 

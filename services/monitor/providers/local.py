@@ -7,8 +7,8 @@ import os
 import subprocess
 import sys
 
-from reknit.core.settings.home import Home
-from reknit.core.settings.resolve import INTERNAL_ENV
+from reknit.config.home import Home
+from reknit.config.resolve import INTERNAL_ENV
 
 from .provider import Wanted
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Protocol
 
-from reknit.core.events import JobSubmitted
+from reknit.events import JobSubmitted
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

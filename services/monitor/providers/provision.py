@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from reknit.core import log
-from reknit.core.background_tasks import Tasks
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ReknitError, UsageError
-from reknit.core.events import DrainAsked
-from reknit.core.wording import counted
+from reknit.bus.bus import Bus
+from reknit.events import DrainAsked
+from reknit.runtime import log
+from reknit.runtime.background_tasks import Tasks
+from reknit.runtime.errors import ReknitError, UsageError
+from reknit.runtime.wording import counted
 
 from .command import Command
 from .kubernetes import Kubernetes

@@ -9,8 +9,8 @@ import os
 import shlex
 from pathlib import Path
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.resolve import INTERNAL_ENV
+from reknit.config.resolve import INTERNAL_ENV
+from reknit.runtime.errors import UsageError
 from reknit.services.monitor import user_command
 
 from .provider import Wanted

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from reknit.core.status.explain_exit_status import last_line
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
+from reknit.status.explain_exit_status import last_line
 
 from .rule import Rule
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.core.status.describe_worker_counts import TO_GET_ONE
-from reknit.core.status.json_report import learning_in_words
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
+from reknit.status.describe_worker_counts import TO_GET_ONE
+from reknit.status.json_report import learning_in_words
 
 from .rule import Rule
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.core.events import SlotNotFinite, StepNotFinite
+from reknit.events import SlotNotFinite, StepNotFinite
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
 

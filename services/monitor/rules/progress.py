@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.core.run.hangs import find_hang
+from reknit.run.hangs import find_hang
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
 

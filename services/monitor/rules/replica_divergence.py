@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.core.events import WorkerDiverged
-from reknit.core.status.json_report import inexact_in_words
+from reknit.events import WorkerDiverged
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
+from reknit.status.json_report import inexact_in_words
 
 from .rule import Rule
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable
 
-from reknit.core.discovery.labels import speed_of
-from reknit.core.samples.micro_batch_assignment import soonest
-from reknit.core.wording import counted
+from reknit.config.discovery.labels import speed_of
+from reknit.runtime.wording import counted
+from reknit.sampling.micro_batch_assignment import soonest
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
 

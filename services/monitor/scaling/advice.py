@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.core.events import NodesAsked
-from reknit.core.service.reducer_types import Out
-from reknit.core.settings.scaling_goal import Goal, parse
-from reknit.core.status.status import GONE
-from reknit.core.wording import counted
+from reknit.config.scaling_goal import Goal, parse
+from reknit.events import NodesAsked
+from reknit.runtime.wording import counted
+from reknit.service_runner.reducer_types import Out
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.providers.provider import Wanted
 from reknit.services.monitor.rules.rule import Rule
 from reknit.services.monitor.signs.speeds_and_last_scaling import WORD
 from reknit.services.monitor.view import View
+from reknit.status.status import GONE
 
 from .choose import Bounds, choose
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.settings.scaling_goal import Goal
+from reknit.config.scaling_goal import Goal
 from reknit.services.monitor.signs.step_time_by_workers import Speed
 
 SLACK = 0.05  # efficiency by which the present number may miss the goal; half of it must another one exceed it by

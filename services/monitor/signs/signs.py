@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Mapping
 
-from reknit.core.events import DrainAsked, Event, NodePulse, WorkerPulse, WorldChanged
-from reknit.core.status.status import Status
+from reknit.events import DrainAsked, Event, NodePulse, WorkerPulse, WorldChanged
+from reknit.status.status import Status
 
 from .trend import Trend
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from reknit.core.events import Event, JobScaled, NodesAsked, WorkerPulse
-from reknit.core.status.status import Status
+from reknit.events import Event, JobScaled, NodesAsked, WorkerPulse
+from reknit.status.status import Status
 
 from .step_time_by_workers import Speed
 

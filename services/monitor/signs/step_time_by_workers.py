@@ -12,7 +12,7 @@ import dataclasses
 import statistics
 from collections.abc import Mapping, Sequence
 
-from reknit.core.events import WorkerPulse
+from reknit.events import WorkerPulse
 
 INERTIA = 0.9  # share of what was known that a new measurement leaves
 FORGOTTEN = 6 * 3600.0  # seconds after which a measurement says nothing any more

@@ -39,7 +39,7 @@ def main() -> None:
     default = signal.getsignal(signal.SIGINT)
     if default is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupted)
-    from reknit.core.unused_imports import left_out
+    from reknit.runtime.unused_imports import left_out
 
     try:
         with left_out():

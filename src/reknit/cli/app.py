@@ -12,11 +12,10 @@ from typing import Annotated, ParamSpec
 
 import typer
 
-from reknit.core.errors import ReknitError
-from reknit.core.non_utf8_text import as_they_come
-
-from . import output
-from .launch.explain_os_error import refused
+from reknit.launcher import output
+from reknit.launcher.explain_os_error import refused
+from reknit.runtime.errors import ReknitError
+from reknit.runtime.non_utf8_text import as_they_come
 
 P = ParamSpec("P")
 

@@ -7,13 +7,12 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.settings import Settings
-from reknit.core.status.fold import hear, see
-from reknit.core.status.json_report import report
-from reknit.core.status.status import Status
-
-from .job_reader import Look, looking
+from reknit.config.settings import Settings
+from reknit.launcher.job_reader import Look, looking
+from reknit.runtime.errors import UsageError
+from reknit.status.fold import hear, see
+from reknit.status.json_report import report
+from reknit.status.status import Status
 
 _LISTEN = 0.6
 

@@ -1,4 +1,4 @@
-"""Flags that several verbs share; their help is what `core.settings` says."""
+"""Flags that several verbs share; their help is what `config` says."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.core.errors import UsageError
-from reknit.core.settings import kinds
-from reknit.core.settings.home import Home
-from reknit.core.settings.resolve import resolve
-from reknit.core.settings.settings import NAMES, Settings, about, doc_of
+from reknit.config import kinds
+from reknit.config.home import Home
+from reknit.config.resolve import resolve
+from reknit.config.settings import NAMES, Settings, about, doc_of
+from reknit.runtime.errors import UsageError
 
 JobFlag = Annotated[
     str | None,

@@ -20,7 +20,7 @@ import random
 from collections.abc import Iterable
 from typing import Any, Final
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 
 from .detection.health import Health
 from .detection.probing import Probing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 
 from .members.roster_and_observer_rings import PARTS
 from .members.rumour import Rumour

@@ -10,8 +10,8 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal, TypeAlias
 
-from reknit.core.discovery.address import Address
-from reknit.core.events import JobSubmitted, WorldChanged
+from reknit.config.discovery.address import Address
+from reknit.events import JobSubmitted, WorldChanged
 from reknit.gossip.happening import Happening
 from reknit.gossip.members.roster_and_observer_rings import Roster, shared
 from reknit.gossip.members.rumour import Rumour, State

@@ -13,10 +13,10 @@ from __future__ import annotations
 import dataclasses
 import itertools
 
-from reknit.core import msgpack_codec
-from reknit.core.events import NodeHeld, WorldChanged
-from reknit.core.wording import some
+from reknit.events import NodeHeld, WorldChanged
 from reknit.gossip.happening import Happening
+from reknit.runtime import msgpack_codec
+from reknit.runtime.wording import some
 
 from .cluster import Cluster
 from .processes.log_entry import Entry

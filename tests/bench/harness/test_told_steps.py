@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from told_steps import cost
 
-from reknit.worker.events.step_timeline import is_told
+from reknit.worker.ring.step_timeline import is_told
 
 
 def test_the_cost_is_what_told_steps_take_more_than_those_around_them() -> None:

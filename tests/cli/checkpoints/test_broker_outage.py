@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
+from reknit.checkpoint.manifest import Manifest, is_offline_checkpoint, list_manifests, verify
 from support.agents import until
 from support.launchers import Place, kill_control_plane
 from support.runs.tiny import TINY

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from reknit.cli.launch.enter_job import saving_here
-from reknit.cli.launch.preflight import check_checkpoint_dir, checkpoint_dir_fault
-from reknit.core.errors import UsageError
-from reknit.core.events import JobSubmitted
+from reknit.events import JobSubmitted
+from reknit.launcher.enter_job import saving_here
+from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
+from reknit.runtime.errors import UsageError
 from support.launchers import Place
 
 
@@ -72,7 +72,7 @@ def test_several_nodes_may_look_at_once(tmp_path: Path) -> None:
 _OWN_MOUNTS = """
 import subprocess, sys
 from pathlib import Path
-from reknit.cli.launch.preflight import checkpoint_dir_fault
+from reknit.launcher.preflight import checkpoint_dir_fault
 root = Path(sys.argv[1])
 for name, options in (("locked", "size=1m,ro"), ("full", "size=16k")):
     (root / name).mkdir()

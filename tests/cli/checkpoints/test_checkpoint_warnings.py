@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.cli.launch.outcome.summary import unsaved
-from reknit.cli.launch.progress import line_of
-from reknit.core.events import (
+from reknit.events import (
     MAKES_WAY,
     Alert,
     CheckpointCommitted,
@@ -18,8 +16,10 @@ from reknit.core.events import (
     JobFinished,
     JobSubmitted,
 )
-from reknit.core.status.fold import see
-from reknit.core.status.status import Status
+from reknit.launcher.outcome.summary import unsaved
+from reknit.launcher.progress import line_of
+from reknit.status.fold import see
+from reknit.status.status import Status
 
 FULL = "w0 cannot write to /ck: No space left on device"
 

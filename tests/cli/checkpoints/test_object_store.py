@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.core.checkpoint.manifest import list_manifests
-from reknit.core.checkpoint.object_store import folder_at
+from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.object_store import folder_at
 from support.agents import until
 from support.launchers import Place, kill_control_plane
 from support.runs.tiny import TINY

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from reknit.core.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
+from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
 from support.launchers import WITHOUT_TORCH, Command, Place
 from support.runs.tiny import TINY
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.settings.settings import usable_cores
+from reknit.config.settings import usable_cores
 from support.agents import until
 from support.launchers import Place
 from support.runs.jobs import PATIENCE, Job

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.cli.launch.parse_cloud_notices import CLOUDS, notice
-from reknit.cli.launch.preemption import Notices
-from reknit.core.errors import UsageError
+from reknit.launcher.parse_cloud_notices import CLOUDS, notice
+from reknit.launcher.preemption import Notices
+from reknit.runtime.errors import UsageError
 from support.launchers import Place
 from support.runs.jobs import PATIENCE, Job
 from support.servers.metadata_service import MetadataService

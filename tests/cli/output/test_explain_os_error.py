@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from reknit.cli.launch.explain_os_error import refused
+from reknit.launcher.explain_os_error import refused
 
 
 @pytest.mark.parametrize(

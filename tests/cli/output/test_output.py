@@ -11,7 +11,7 @@ import textwrap
 import numpy as np
 import pytest
 
-from reknit.cli import output
+from reknit.launcher import output
 from support.agents import until
 
 
@@ -57,7 +57,7 @@ def test_colours_only_where_they_are_wanted(monkeypatch: pytest.MonkeyPatch, var
 def test_a_reader_that_is_gone_ends_nothing() -> None:
     source = """
         import sys
-        from reknit.cli import output
+        from reknit.launcher import output
         for i in range(100_000):
             output.data("x" * 100)
         print("went on", file=sys.stderr)
@@ -76,7 +76,7 @@ def test_a_reader_that_is_gone_ends_nothing() -> None:
 def test_the_screen_shows_all_lines_in_order_where_there_is_no_terminal() -> None:
     done = run(
         """
-        from reknit.cli.output import Screen
+        from reknit.launcher.output import Screen
         screen = Screen()
         for i in range(30_000):
             screen.out(str(i))
@@ -93,7 +93,7 @@ def test_the_screen_shows_all_lines_in_order_where_there_is_no_terminal() -> Non
 def test_a_terminal_that_does_not_read_holds_nobody_up() -> None:
     source = """
         import sys, time
-        from reknit.cli import output
+        from reknit.launcher import output
         output._MOST_WAITING = 100
         screen = output.Screen()
         began = time.monotonic()
@@ -117,7 +117,7 @@ def test_the_live_line_gives_way_to_lines_and_is_taken_away_in_the_end() -> None
     main, side = os.openpty()
     source = """
         import time
-        from reknit.cli.output import Screen
+        from reknit.launcher.output import Screen
         screen = Screen()
         screen.status("step 1")
         time.sleep(0.3)

@@ -7,10 +7,7 @@ import dataclasses
 import msgspec
 import pytest
 
-from reknit.cli.launch.outcome.root_cause import Failures
-from reknit.cli.launch.outcome.summary import Ending, lines
-from reknit.cli.launch.progress import line_of, live_line, mark, underway
-from reknit.core.events import (
+from reknit.events import (
     Alert,
     CheckpointRestored,
     Event,
@@ -28,10 +25,13 @@ from reknit.core.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.status.describe_worker_counts import TO_GET_ONE
-from reknit.core.status.fold import hear, see
-from reknit.core.status.status import Status
+from reknit.launcher.outcome.root_cause import Failures
+from reknit.launcher.outcome.summary import Ending, lines
+from reknit.launcher.progress import line_of, live_line, mark, underway
+from reknit.sampling.micro_batch_assignment import split
+from reknit.status.describe_worker_counts import TO_GET_ONE
+from reknit.status.fold import hear, see
+from reknit.status.status import Status
 
 TERMS = Terms(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
 

@@ -20,8 +20,8 @@ from reknit.cli import status_lines
 from reknit.cli.top.drawing import draw
 from reknit.cli.top.key_actions import Drain, Quit, Scale, Screen, press
 from reknit.cli.top.keyboard import keys_in
-from reknit.core.events import WorkerStuck
-from reknit.core.status.json_report import report
+from reknit.events import WorkerStuck
+from reknit.status.json_report import report
 from support.agents import until
 from support.launchers import REKNIT, Command, Place
 from support.services.watched import Watched

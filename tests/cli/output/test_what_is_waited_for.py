@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from reknit.cli.launch.progress import AGAIN, Awaited, missing
-from reknit.core.events import WorldChanged
-from reknit.core.status.fold import see
-from reknit.core.status.status import Status
+from reknit.events import WorldChanged
+from reknit.launcher.progress import AGAIN, Awaited, missing
+from reknit.status.fold import see
+from reknit.status.status import Status
 from support.launchers import Place
 
 WAITS = """

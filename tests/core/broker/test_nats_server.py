@@ -17,9 +17,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.core.broker import nats_server as broker_module
-from reknit.core.broker.nats_server import ROOM, room_of, write_error
-from reknit.core.errors import ControlPlaneUnreachable, ReknitError, UsageError
+from reknit.launcher.broker import nats_server as broker_module
+from reknit.launcher.broker.nats_server import ROOM, room_of, write_error
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from support.buses import Broker, binary, joined, numbered, numbers, wait_until
 
 
@@ -156,7 +156,7 @@ def test_the_endpoint_of_a_broker_that_never_started(tmp_path: Path) -> None:
 _PARENT = """
 import sys, time
 from pathlib import Path
-from reknit.core.broker.nats_server import Broker
+from reknit.launcher.broker.nats_server import Broker
 broker = Broker(Path(sys.argv[1]), die_with_parent=sys.argv[2] == "yes")
 broker.start()
 print(broker.pid, flush=True)
@@ -202,11 +202,11 @@ def test_it_cannot_be_tied_to_a_thread_that_may_end(tmp_path: Path) -> None:
 _FULL = """
 import asyncio, subprocess, sys
 from pathlib import Path
-from reknit.core import broker as module
-from reknit.core.broker.nats_server import Broker
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ControlPlaneUnreachable
-from reknit.core.events import Alert, JobScaled
+from reknit.launcher import broker as module
+from reknit.launcher.broker.nats_server import Broker
+from reknit.bus.bus import Bus
+from reknit.runtime.errors import ControlPlaneUnreachable
+from reknit.events import Alert, JobScaled
 module.ROOM = 8 << 20
 store = Path(sys.argv[1])
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(store)], check=True)

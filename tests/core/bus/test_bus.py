@@ -8,21 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core import msgpack_codec
-from reknit.core.bus import outbox
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
-from reknit.core.events import (
-    Alert,
-    AnyPulse,
-    JobScaled,
-    Member,
-    NodePulse,
-    WorkerPulse,
-    WorkerStarted,
-    WorldChanged,
-)
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus import outbox
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import Alert, AnyPulse, JobScaled, Member, NodePulse, WorkerPulse, WorkerStarted, WorldChanged
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

@@ -10,11 +10,11 @@ import time
 
 import pytest
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
-from reknit.core.events import NodePulse, WorldChanged
-from reknit.core.settings.child_process_env import Endpoint, to_env
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import Endpoint, to_env
+from reknit.events import NodePulse, WorldChanged
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from support.buses import Broker, numbered, numbers, wait_until
 
 
@@ -161,7 +161,7 @@ def test_an_outage_is_survived(broker: Broker) -> None:
 
 
 def test_a_call_that_never_ends_is_given_up(bus: BusThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reknit.core.bus.bus_thread._MARGIN", 0.1)
+    monkeypatch.setattr("reknit.bus.bus_thread._MARGIN", 0.1)
 
     async def forever(_bus: object) -> None:
         await asyncio.sleep(1000)
@@ -172,8 +172,8 @@ def test_a_call_that_never_ends_is_given_up(bus: BusThread, monkeypatch: pytest.
 
 _FORGETFUL = """
 import sys
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.settings.child_process_env import Endpoint, from_env
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import Endpoint, from_env
 bus = BusThread(from_env("E", Endpoint), "t")
 bus.start()
 print("started")

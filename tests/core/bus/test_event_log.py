@@ -11,12 +11,12 @@ from contextlib import asynccontextmanager
 import pytest
 from nats.aio.msg import Msg
 
-from reknit.core.bus.event_log import MSG_ID, Journal
-from reknit.core.errors import ControlPlaneUnreachable, ReknitError, StaleWorld
-from reknit.core.events import EvaluationFinished
-from reknit.core.nats_connection.connection import Connection, NotAnswered
-from reknit.core.nats_connection.stored_message import Stored, live
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.event_log import MSG_ID, Journal
+from reknit.bus.nats_connection.connection import Connection, NotAnswered
+from reknit.bus.nats_connection.stored_message import Stored, live
+from reknit.config.child_process_env import Endpoint
+from reknit.events import EvaluationFinished
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld
 from support.buses import Broker, joined, numbered, until
 from support.proxy import Proxy
 

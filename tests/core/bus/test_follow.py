@@ -15,12 +15,12 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 
-from reknit.core import msgpack_codec
-from reknit.core.bus import follow as follow_module
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import Event, RingBroken, WorkerStarted, WorldChanged
-from reknit.core.nats_connection import subscription as listener_module
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus import follow as follow_module
+from reknit.bus.bus import Bus, Received
+from reknit.bus.nats_connection import subscription as listener_module
+from reknit.config.child_process_env import Endpoint
+from reknit.events import Event, RingBroken, WorkerStarted, WorldChanged
+from reknit.runtime import msgpack_codec
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 from support.proxy import Proxy
 

@@ -10,12 +10,12 @@ from typing import Any, cast
 import pytest
 from nats.aio.msg import Msg
 
-from reknit.core.bus import follow as follow_module
-from reknit.core.bus.event_log import Journal
-from reknit.core.bus.follow import Follow
-from reknit.core.nats_connection.connection import Connection, NotAnswered
-from reknit.core.nats_connection.stored_message import Stored
-from reknit.core.nats_connection.subscription import Listener
+from reknit.bus import follow as follow_module
+from reknit.bus.event_log import Journal
+from reknit.bus.follow import Follow
+from reknit.bus.nats_connection.connection import Connection, NotAnswered
+from reknit.bus.nats_connection.stored_message import Stored
+from reknit.bus.nats_connection.subscription import Listener
 from support.buses import until
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.bus.bus import Received
-from reknit.core.bus.follow import Follow
-from reknit.core.bus.lost_log import FILLER
-from reknit.core.nats_connection.stored_message import Stored
+from reknit.bus.bus import Received
+from reknit.bus.follow import Follow
+from reknit.bus.lost_log import FILLER
+from reknit.bus.nats_connection.stored_message import Stored
 from support.buses import Broker, joined, numbered, numbers, until
 
 

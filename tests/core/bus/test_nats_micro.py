@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from nats.micro.service import ServiceInfo, ServicePing, ServiceStats
 
-from reknit.core.bus.bus import Bus
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
 from support.buses import Broker, PlainServer, joined, until
 
 

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from reknit.core.bus import timer_coalescing
+from reknit.bus import timer_coalescing
 
 
 @pytest.mark.parametrize(

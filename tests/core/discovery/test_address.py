@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.cli.launch.local_addresses import route_to
-from reknit.core.broker.nats_server import Broker
-from reknit.core.discovery.address import join, split
-from reknit.core.discovery.address_family import family_of
-from reknit.core.errors import UsageError
+from reknit.config.discovery.address import join, split
+from reknit.config.discovery.address_family import family_of
+from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.local_addresses import route_to
+from reknit.runtime.errors import UsageError
 from support.ipv6 import ipv6_here
 
 WRITTEN = [

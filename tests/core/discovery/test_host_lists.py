@@ -10,12 +10,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.core.discovery import host_list, labels, resolve_names
-from reknit.core.discovery.match import Listed, unresolved
-from reknit.core.discovery.read_hosts import Source, read, source_of
-from reknit.core.discovery.watch import Watch
-from reknit.core.errors import UsageError
-from reknit.core.events import ListedHost
+from reknit.config.discovery import host_list, labels, resolve_names
+from reknit.config.discovery.match import Listed, unresolved
+from reknit.config.discovery.read_hosts import Source, read, source_of
+from reknit.config.discovery.watch import Watch
+from reknit.events import ListedHost
+from reknit.runtime.errors import UsageError
 
 
 def script(folder: Path, body: str, name: str = "hosts.sh") -> Source:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import heartbeats
+from reknit.events import heartbeats
 
 
 def test_services_hear_a_thousand_workers_a_thousand_times_a_second() -> None:

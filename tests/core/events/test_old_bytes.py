@@ -7,10 +7,10 @@ import typing
 import msgspec
 import pytest
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
-from reknit.core.events import AREAS, Event, Pulse, kind_of
-from reknit.core.events.subjects import STORED_SUBJECTS, job_and_area, subject_of
+from reknit.events import AREAS, Event, Pulse, kind_of
+from reknit.events.subjects import STORED_SUBJECTS, job_and_area, subject_of
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
 from support.samples import CORPUS, SAMPLES, name_of
 
 IDS = [name_of(sample) for sample in SAMPLES]

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import Spans
-from reknit.core.leases import ranges
+from reknit.events import Spans
+from reknit.leases import ranges
 
 SETS = st.frozensets(st.integers(0, 40))
 

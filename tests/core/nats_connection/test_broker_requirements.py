@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from reknit.cli.find_or_start_broker import given
-from reknit.core.broker.broker_files import BrokerStore, Credentials
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import UsageError
-from reknit.core.nats_connection.connection import Connection
+from reknit.bus.bus import Bus
+from reknit.bus.nats_connection.connection import Connection
+from reknit.launcher.broker.broker_files import BrokerStore, Credentials
+from reknit.launcher.find_or_start_broker import given
+from reknit.runtime.errors import UsageError
 from support.buses import Broker, PlainServer, joined, numbered
 
 

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ControlPlaneUnreachable, Unauthorized
-from reknit.core.nats_connection import connection as connection_module
-from reknit.core.nats_connection import subscription as listener_module
-from reknit.core.nats_connection.connection import Connection, Forbidden, NotAnswered
-from reknit.core.nats_connection.servers import shown
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Bus
+from reknit.bus.nats_connection import connection as connection_module
+from reknit.bus.nats_connection import subscription as listener_module
+from reknit.bus.nats_connection.connection import Connection, Forbidden, NotAnswered
+from reknit.bus.nats_connection.servers import shown
+from reknit.config.child_process_env import Endpoint
+from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 from support.proxy import Proxy
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from reknit.core.nats_connection.vote_request import Peer, Replica, vote_request
+from reknit.bus.nats_connection.vote_request import Peer, Replica, vote_request
 
 
 def replica(name: str, leader: str = "c", vote: str = "c", **more: Any) -> Replica:

@@ -7,10 +7,10 @@ import dataclasses
 import msgspec
 import pytest
 
-from reknit.core.errors import Unauthorized, UsageError
-from reknit.core.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
-from reknit.core.run.lifecycle import Begin, Comer, Join, Late, come, first_difference, life_of
-from reknit.core.run.platform_run_id import identity
+from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
+from reknit.run.lifecycle import Begin, Comer, Join, Late, come, first_difference, life_of
+from reknit.run.platform_run_id import identity
+from reknit.runtime.errors import Unauthorized, UsageError
 
 
 @dataclasses.dataclass(frozen=True)

@@ -8,8 +8,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import Content
-from reknit.core.samples.dataset_content import combine, differing
+from reknit.events import Content
+from reknit.sampling.dataset_content import combine, differing
 
 # Else its module is compiled in the first test that draws one; Python 3.11 may fail at that while other threads run.
 st.randoms(use_true_random=False).validate()

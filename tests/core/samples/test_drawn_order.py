@@ -8,9 +8,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reknit.core.errors import UsageError
-from reknit.core.samples.drawn_order import cut, fit, interleave, of_ranks
-from reknit.core.samples.sample_order import Course
+from reknit.runtime.errors import UsageError
+from reknit.sampling.drawn_order import cut, fit, interleave, of_ranks
+from reknit.sampling.sample_order import Course
 
 
 def flat(batches: list[list[int]]) -> list[int]:

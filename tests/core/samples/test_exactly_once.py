@@ -8,21 +8,12 @@ import json
 import msgspec
 import pytest
 
-from reknit.core.errors import UsageError
-from reknit.core.events import (
-    CheckpointRestored,
-    Event,
-    JobFinished,
-    JobSubmitted,
-    OrderDrawn,
-    Range,
-    StepsCommitted,
-    Terms,
-)
-from reknit.core.samples.exactly_once import verify
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.samples.report import Proof
-from reknit.core.samples.sample_order import ENDLESS, Course
+from reknit.events import CheckpointRestored, Event, JobFinished, JobSubmitted, OrderDrawn, Range, StepsCommitted, Terms
+from reknit.ledger.exactly_once import verify
+from reknit.ledger.report import Proof
+from reknit.runtime.errors import UsageError
+from reknit.sampling.micro_batch_assignment import split
+from reknit.sampling.sample_order import ENDLESS, Course
 from support.services.history import chain_of, member, registered, world
 from support.services.ledger_records import TERMS, calm, read_with
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reknit.core.samples.stream_position import Cut, LaneNote, Position, count
+from reknit.sampling.stream_position import Cut, LaneNote, Position, count
 
 
 def run(lengths: list[int], cut: Cut, epochs: int) -> tuple[list[list[tuple[int, int]]], list[int]]:

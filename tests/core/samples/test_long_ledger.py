@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.core.bus.bus import Received
-from reknit.core.errors import UsageError
-from reknit.core.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
-from reknit.core.samples.committed_steps import Line
-from reknit.core.samples.exactly_once import Ledger, prove, read
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.samples.sample_order import course_of
-from reknit.core.samples.where_sample_was_used import Use, uses
+from reknit.bus.bus import Received
+from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
+from reknit.ledger.committed_steps import Line
+from reknit.ledger.exactly_once import Ledger, prove, read
+from reknit.ledger.where_sample_was_used import Use, uses
+from reknit.runtime.errors import UsageError
+from reknit.sampling.micro_batch_assignment import split
+from reknit.sampling.sample_order import course_of
 from support.services.history import chain_of, member, random_history, registered, world
 
 MIB = 1 << 20

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.core.errors import UsageError
-from reknit.core.events import Range
-from reknit.core.samples.micro_batch_assignment import covers, split
+from reknit.events import Range
+from reknit.runtime.errors import UsageError
+from reknit.sampling.micro_batch_assignment import covers, split
 
 workers = st.integers(1, 20).map(lambda n: [f"w{k}" for k in range(n)])
 

@@ -10,13 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.core.events import (
-    CheckpointRestored,
-    Event,
-    Range,
-    StepsCommitted,
-)
-from reknit.core.samples.exactly_once import verify
+from reknit.events import CheckpointRestored, Event, Range, StepsCommitted
+from reknit.ledger.exactly_once import verify
 from support.services.history import History, random_history
 from support.services.ledger_records import TERMS, calm, read_with
 

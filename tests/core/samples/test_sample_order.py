@@ -9,9 +9,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from reknit.core.errors import UsageError
-from reknit.core.samples.permutation import permute
-from reknit.core.samples.sample_order import Course, slot_seed
+from reknit.runtime.errors import UsageError
+from reknit.sampling.permutation import permute
+from reknit.sampling.sample_order import Course, slot_seed
 
 courses = st.builds(
     Course,

@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.samples.step_time_histogram import MOST, bound, class_of, count
+from reknit.sampling.step_time_histogram import MOST, bound, class_of, count
 
 
 @given(st.floats(min_value=0, max_value=bound(MOST)))

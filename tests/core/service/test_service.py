@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from reknit.core import telemetry
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import JobFinished, JobScaled, JobSubmitted, NodePulse, TargetsSet, WorldChanged
-from reknit.core.service.reducer_types import Opening
-from reknit.core.service.service import Decision, Disconnected, Out, Runner, Service, Tick, Told
-from reknit.core.settings.child_process_env import ENDPOINT, Endpoint, to_env
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
+from reknit.events import JobFinished, JobScaled, JobSubmitted, NodePulse, TargetsSet, WorldChanged
+from reknit.runtime import telemetry
+from reknit.service_runner.reducer_types import Opening
+from reknit.service_runner.service import Decision, Disconnected, Out, Runner, Service, Tick, Told
 from support.buses import Broker, joined, numbered, numbers, until
 
 
@@ -60,7 +60,7 @@ spec = importlib.util.spec_from_file_location("counting", {__file__!r})
 counting = importlib.util.module_from_spec(spec)
 sys.modules["counting"] = counting
 spec.loader.exec_module(counting)
-from reknit.core.service.service import Service, run_service
+from reknit.service_runner.service import Service, run_service
 first = lambda job: counting.Counted()
 asyncio.run(run_service(Service(name="membership", about="counts", initial=first, decide=counting.count, tick=0.02)))
 """
@@ -312,7 +312,7 @@ async def test_actions_are_done_in_order_not_twice_and_their_errors_are_survived
 
 
 async def test_a_finished_job_gets_no_ticks_after_a_while(endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reknit.core.service.service._TICKS_AFTER_END", 0.1)
+    monkeypatch.setattr("reknit.service_runner.service._TICKS_AFTER_END", 0.1)
     ticks: list[str] = []
 
     def listen(state: Any, told: Told) -> Decision[Any]:

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.core.settings.home import Home, Mark, NodeRun, read_secret, secret_check
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import Home, Mark, NodeRun, read_secret, secret_check
+from reknit.runtime.errors import UsageError
 from support.agents import until
 
 HOLD = """
 import sys
 from pathlib import Path
-from reknit.core.settings.home import Home
+from reknit.config.home import Home
 job = Home(Path(sys.argv[1])).job("j")
 with job.control("run") as mine, job.claim("n") as named:
     print(mine, named, flush=True)

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from reknit.core.errors import UsageError
-from reknit.core.settings import settings
-from reknit.core.settings.kinds import NodeSpan
-from reknit.core.settings.resolve import resolve, unknown_env
+from reknit.config import settings
+from reknit.config.kinds import NodeSpan
+from reknit.config.resolve import resolve, unknown_env
+from reknit.runtime.errors import UsageError
 
 
 @pytest.mark.parametrize(

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.errors import UsageError
-from reknit.core.events import Alert, AlertSilenced, JobSubmitted
-from reknit.core.status import validate_request
-from reknit.core.status.alerts import NAMES, grouped, silenced_until
-from reknit.core.status.fold import see
-from reknit.core.status.json_report import report
-from reknit.core.status.status import Status
+from reknit.events import Alert, AlertSilenced, JobSubmitted
+from reknit.runtime.errors import UsageError
 from reknit.services.monitor.decide import ALL_RULES
+from reknit.status import validate_request
+from reknit.status.alerts import NAMES, grouped, silenced_until
+from reknit.status.fold import see
+from reknit.status.json_report import report
+from reknit.status.status import Status
 from support.services.history import member, world
 
 

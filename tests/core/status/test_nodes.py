@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from reknit.cli.commands.inspect.nodes import row
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     Event,
@@ -18,10 +18,10 @@ from reknit.core.events import (
     WorkerLeaving,
     WorkerStarted,
 )
-from reknit.core.status.fold import hear, see
-from reknit.core.status.json_report import report
-from reknit.core.status.nodes import nodes
-from reknit.core.status.status import Status
+from reknit.status.fold import hear, see
+from reknit.status.json_report import report
+from reknit.status.nodes import nodes
+from reknit.status.status import Status
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 

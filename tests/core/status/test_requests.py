@@ -6,11 +6,11 @@ import dataclasses
 
 import pytest
 
-from reknit.core.errors import UsageError
-from reknit.core.events import AgentJoined, CheckpointRequested, DrainAsked, JobScaled, JobSubmitted, Terms
-from reknit.core.status import validate_request
-from reknit.core.status.fold import see
-from reknit.core.status.status import Saving, Status
+from reknit.events import AgentJoined, CheckpointRequested, DrainAsked, JobScaled, JobSubmitted, Terms
+from reknit.runtime.errors import UsageError
+from reknit.status import validate_request
+from reknit.status.fold import see
+from reknit.status.status import Saving, Status
 from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     Alert,
@@ -31,12 +31,12 @@ from reknit.core.events import (
     WorkerRefused,
     WorkerStarted,
 )
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.status.explain_exit_status import exit_in_words, last_line
-from reknit.core.status.fold import hear, see
-from reknit.core.status.json_report import report
-from reknit.core.status.nodes import nodes
-from reknit.core.status.status import MOST_LOSSES, Status
+from reknit.sampling.micro_batch_assignment import split
+from reknit.status.explain_exit_status import exit_in_words, last_line
+from reknit.status.fold import hear, see
+from reknit.status.json_report import report
+from reknit.status.nodes import nodes
+from reknit.status.status import MOST_LOSSES, Status
 from support.services.history import member, random_history, registered, world
 
 TERMS = Terms(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)

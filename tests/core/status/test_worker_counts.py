@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import Member
-from reknit.core.status.describe_worker_counts import headcount, spares_of
+from reknit.events import Member
+from reknit.status.describe_worker_counts import headcount, spares_of
 
 
 def members(active: int, spare: int) -> list[Member]:

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from reknit.core.telemetry.environment import exporters, trouble
+from reknit.runtime.telemetry.environment import exporters, trouble
 
 TO = "OTEL_EXPORTER_OTLP_ENDPOINT"
 HOW = "OTEL_EXPORTER_OTLP_PROTOCOL"

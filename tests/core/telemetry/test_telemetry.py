@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 from opentelemetry import trace
 
-from reknit.core import telemetry
+from reknit.runtime import telemetry
 from support.servers.collector import collector
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 _SPANS = """
 import os, signal, sys, time
-from reknit.core import telemetry
+from reknit.runtime import telemetry
 telemetry.setup("reknit-test", instance="me", job="j", node="")
 telemetry.setup("reknit-other")
 root = telemetry.Root("happened", error="it broke", attributes={"n": 1})
@@ -147,7 +147,7 @@ def test_the_scripts_random_numbers_are_left_alone(tmp_path: Path) -> None:
     """Workers seed them alike: they would have the same ids, and train with other numbers than without traces."""
     code = """
 import random
-from reknit.core import telemetry
+from reknit.runtime import telemetry
 telemetry.setup("t")
 random.seed(1)
 before = random.getstate()
@@ -203,7 +203,7 @@ def test_a_collector_that_is_away_does_not_hold_up_the_end(tmp_path: Path) -> No
 _FORK = """
 import os
 from opentelemetry import trace
-from reknit.core import telemetry
+from reknit.runtime import telemetry
 telemetry.setup("reknit-parent")
 if os.fork() == 0:
     telemetry.setup("reknit-child")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import WorkerStuck
-from reknit.core.service.service import Tick
+from reknit.events import WorkerStuck
+from reknit.service_runner.service import Tick
 from support.membership.town import Town
 
 NAMES = [f"{n}-{i}" for n in "abcd" for i in range(2)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import WorkerStuck, WorldChanged
+from reknit.events import WorkerStuck, WorldChanged
 from support.membership.town import Town
 
 SOON = 0.06

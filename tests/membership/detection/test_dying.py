@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import WorkerDying, WorkerExited
+from reknit.events import WorkerDying, WorkerExited
 from reknit.services.membership.detection.failure_batching import BURST, BURST_EACH, LONGEST_BURST
 from support.membership.town import Town
 

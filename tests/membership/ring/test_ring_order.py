@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.core.events import Member
+from reknit.events import Member
 from reknit.services.membership.ring.ring_order import first_order, natural, neighbours, next_order, route_round
 from reknit.services.membership.ring.topology import LEVELS, Topology, rounded
 from reknit.services.membership.state.view import Node, Worker

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import Member, NodeHeld
+from reknit.events import Member, NodeHeld
 from reknit.services.membership.ring.network_partition import MOST_TRIES, TRIES, kept
 from reknit.services.membership.ring.ring_order import order_without
 from reknit.services.membership.state.linkage import Link, Linkage, links

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from reknit.core.events import AgentJoined, NodePulse
+from reknit.events import AgentJoined, NodePulse
 from reknit.services.membership.detection.signs_of_life import hear
 from reknit.services.membership.ring.topology import Topology
 from reknit.services.membership.state.view import Record, Sight

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.core.events import WorkerCaughtUp, WorkerStuck, WorldChanged
+from reknit.events import WorkerCaughtUp, WorkerStuck, WorldChanged
 from support.membership.town import House, Town
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import WorkerStuck
+from reknit.events import WorkerStuck
 from support.membership.town import Town
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import NodeHeld, WorkerStarted
+from reknit.events import NodeHeld, WorkerStarted
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper, came, door, failed, hold_of, kept, quarantine_of, returned
 from support.membership.town import EPOCH, House, Town

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.core.events import AgentLeft, WorkerLeasing
+from reknit.events import AgentLeft, WorkerLeasing
 from support.membership.town import Town
 
 

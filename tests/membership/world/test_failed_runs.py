@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import WorkerUnreachable
+from reknit.events import WorkerUnreachable
 from support.membership.town import Town
 
 
@@ -109,10 +109,10 @@ def test_poison_ends_the_run_with_its_traceback() -> None:
 
 def test_what_every_worker_refuses_is_not_tried_again() -> None:
     town = ring_of("a-0", "b-0")
-    town.failed("a-0", "reknit.core.errors.UsageError: no", 5)
+    town.failed("a-0", "reknit.runtime.errors.UsageError: no", 5)
     town.run(0.5)
     assert town.end is None  # only this one may have other files
-    town.failed("b-0", "reknit.core.errors.UsageError: no", 5)
+    town.failed("b-0", "reknit.runtime.errors.UsageError: no", 5)
     town.run(0.5)
     assert town.end is not None
     assert town.end.reason.endswith("no; it would be refused again")
@@ -231,7 +231,7 @@ def test_the_root_is_named_and_not_its_echo() -> None:
     for name, error in (
         ("a-0", "ConnectionResetError: [Errno 104] Connection reset by peer"),
         ("d-0", "ValueError: boom"),
-        ("b-0", "reknit.core.errors.RunFailed: the run is over"),
+        ("b-0", "reknit.runtime.errors.RunFailed: the run is over"),
     ):
         town.failed(name, error, 0)
     town.run(0.5)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import AgentJoined, AgentLeft, JobFinished, TargetsSet
+from reknit.events import AgentJoined, AgentLeft, JobFinished, TargetsSet
 from reknit.services.membership.log_fold.log_fold import LOST
 from support.membership.town import TERMS, House, Town
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import AgentJoined, AgentLeft, DrainAsked, HostsListed, ListedHost
+from reknit.events import AgentJoined, AgentLeft, DrainAsked, HostsListed, ListedHost
 from reknit.services.membership.world.host_list_check import spread
 from support.membership.town import Town
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.core.events import JobInexact
+from reknit.events import JobInexact
 from support.membership.town import TERMS, Town
 
 

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from reknit.core.events import AgentJoined, AgentLeft, WorkerExited, WorkerLeaving
+from reknit.events import AgentJoined, AgentLeft, WorkerExited, WorkerLeaving
 from support.membership.town import Town
 
 SOON = 0.01

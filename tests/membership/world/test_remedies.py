@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from reknit.core.events import Alert, DrainAsked
+from reknit.events import Alert, DrainAsked
 from reknit.services.membership.world import preventive_actions
 from support.membership.town import Town
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.core.events import Content, JobInexact, Terms, WorkerRefused
-from reknit.core.samples.dataset_content import combine
+from reknit.events import Content, JobInexact, Terms, WorkerRefused
+from reknit.sampling.dataset_content import combine
 from reknit.services.membership.state.view import Worker
 from reknit.services.membership.world.dataset_or_script_mismatch import odd
 from support.membership.town import TERMS, Town

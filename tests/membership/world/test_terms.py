@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from reknit.core.events import Terms
+from reknit.events import Terms
 from reknit.services.membership.state.job_compatibility import arithmetic, essential
 
 JOB = Terms(

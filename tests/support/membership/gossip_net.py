@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self

@@ -10,7 +10,7 @@ import asyncio
 import json
 import sys
 
-from reknit.core.discovery.address import split
+from reknit.config.discovery.address import split
 from reknit.gossip.preset import PRESETS
 from reknit.worker.agent.cluster.gossiping import Gossiping
 

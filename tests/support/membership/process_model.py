@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.core.events import (
-    Range,
-)
+from reknit.events import Range
 from reknit.worker.ring.recovery_decision import Entry
-from reknit.worker.thread_exchange.save_before_leave import LastSave
+from reknit.worker.ring.save_before_leave import LastSave
 
 GRACE = 30.0
 """Seconds from SIGTERM to SIGKILL."""

@@ -10,9 +10,9 @@ import json
 import sys
 from pathlib import Path
 
-from reknit.core.bus.bus import Bus
-from reknit.core.events import AnyPulse, NodePulse
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
+from reknit.events import AnyPulse, NodePulse
 
 
 async def main(endpoint: Endpoint, job: str) -> None:

@@ -12,8 +12,8 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from reknit.core.checkpoint.manifest import assign, chunk_file, file_numbers, last_checkpoint_id
-from reknit.core.events import (
+from reknit.checkpoint.manifest import assign, chunk_file, file_numbers, last_checkpoint_id
+from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointHeld,
@@ -27,11 +27,11 @@ from reknit.core.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.worker.checkpoint.main_thread_copies import HEIRS
-from reknit.worker.coordination.agreement_input import LAST_CHECKPOINT
+from reknit.sampling.micro_batch_assignment import split
+from reknit.worker.collective.step_agreement import Plan, Settled, Wishes, merge, relieved
 from reknit.worker.ring import early_stop, recovery_decision
-from reknit.worker.ring.step_agreement import Plan, Settled, Wishes, merge, relieved
+from reknit.worker.ring.agreement_input import LAST_CHECKPOINT
+from reknit.worker.training.checkpoint.main_thread_copies import HEIRS
 from support.membership.process_model import Copy, Process
 from support.membership.town import Town
 

@@ -11,8 +11,7 @@ from typing import Any
 
 import msgspec
 
-from reknit.core.errors import UsageError
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     CheckpointCommitted,
@@ -25,9 +24,10 @@ from reknit.core.events import (
     NodePulse,
     WorkerPulse,
 )
-from reknit.core.run import lifecycle, resume
-from reknit.core.run.lifecycle import Begin, Comer, Join, Late
-from reknit.core.service.service import Tick, Told
+from reknit.run import lifecycle, resume
+from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.runtime.errors import UsageError
+from reknit.service_runner.service import Tick, Told
 from reknit.services.checkpoint.decide import Commit, decide
 from reknit.services.checkpoint.view import View as Saving
 from support.membership.process_model import GRACE, Process

@@ -18,8 +18,9 @@ import sys
 from pathlib import Path
 from typing import Any, Self
 
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import (
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import (
     AgentJoined,
     NodePulse,
     Terms,
@@ -31,7 +32,6 @@ from reknit.core.events import (
     WorkerStuck,
     WorldChanged,
 )
-from reknit.core.settings.child_process_env import Endpoint
 
 TERMS = Terms(slots=8, micro_batch=4, samples=320, epochs=1, seed=0, parameters=("w float32 4x2",))
 _PR_SET_PDEATHSIG = 1

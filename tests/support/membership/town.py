@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from reknit.core.events import (
+from reknit.events import (
     Event,
     JobFinished,
     NodePulse,
@@ -23,8 +23,8 @@ from reknit.core.events import (
     WorldChanged,
     kind_of,
 )
-from reknit.core.service.reducer_types import Opening
-from reknit.core.service.service import Disconnected, Out, Tick, Told
+from reknit.service_runner.reducer_types import Opening
+from reknit.service_runner.service import Disconnected, Out, Tick, Told
 from reknit.services.membership.decide import Dial, decide
 from reknit.services.membership.state.view import View
 from support.membership.townsfolk import TERMS, Body, Townsfolk

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     DrainAsked,

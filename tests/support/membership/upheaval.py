@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from reknit.core.events import Event, JobFinished, StepsCommitted, WorkerStuck, WorldChanged
+from reknit.events import Event, JobFinished, StepsCommitted, WorkerStuck, WorldChanged
 from reknit.services.membership.state.view import View
 from reknit.services.shards import view as shards
 from support.membership.town import House, Town

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Sequence
 from types import TracebackType
 from typing import Any, Self
 
-from reknit.core.samples.micro_batch_assignment import covers
+from reknit.sampling.micro_batch_assignment import covers
 from reknit.worker.links import connect_neighbours, shared_memory
 from support.ring.rings import PretendWorker, Rings
 from support.ring.wires import Break, Message, Wired, Wires

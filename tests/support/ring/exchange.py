@@ -5,10 +5,10 @@ from __future__ import annotations
 import types
 from collections.abc import Callable
 
-from reknit.core.settings.child_process_env import Endpoint, WorkerContext
-from reknit.worker.events.event_sink import Outlet
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.thread_exchange.thread_exchange import Exchange
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.ring.event_sink import Outlet
+from reknit.worker.ring.thread_exchange import Exchange
 
 SECRET = "secret"
 

@@ -13,19 +13,18 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from reknit.core.events import Member, Range, WorldChanged
-from reknit.worker.joining.candidate import Candidate
-from reknit.worker.joining.result_backlog_limit import Limit
-from reknit.worker.joining.result_stream import Feeder
-from reknit.worker.joining.state_server import Teacher
+from reknit.events import Member, Range, WorldChanged
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Settled
 from reknit.worker.links.listener import Listener
-from reknit.worker.ring import hash_chain
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.ring.step_agreement import Settled
-from reknit.worker.thread_exchange import next_task
-from reknit.worker.thread_exchange.copy_requests import StateCopy
-from reknit.worker.thread_exchange.tasks import Apply, Begin, Copy, Load, Result
+from reknit.worker.ring import hash_chain, next_task
+from reknit.worker.ring.copy_requests import StateCopy
+from reknit.worker.ring.joining.candidate import Candidate
+from reknit.worker.ring.joining.result_backlog_limit import Limit
+from reknit.worker.ring.joining.result_stream import Feeder
+from reknit.worker.ring.joining.state_server import Teacher
+from reknit.worker.ring.tasks import Apply, Begin, Copy, Load, Result
 from support.ring.exchange import SECRET, exchange
 from support.ring.rings import wait_until
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from reknit.core.events import RingBroken
+from reknit.events import RingBroken
 from support.ring.rings import PretendWorker, Rings
 
 SLOTS, TOTAL = 6, 8

@@ -9,7 +9,7 @@ import threading
 
 import msgspec
 
-from reknit.core.events import Member
+from reknit.events import Member
 
 
 class Meddler:

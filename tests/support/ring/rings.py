@@ -12,16 +12,17 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
-from reknit.core.events import Event, Member, StepsCommitted, WorldChanged
-from reknit.worker.coordination.ring_thread import Engine
-from reknit.worker.events.event_sink import Outlet
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.ring.redundant_computation import Try
-from reknit.worker.ring.step_agreement import SlotNote
-from reknit.worker.state.digest import MAJORITY
-from reknit.worker.thread_exchange import next_task
-from reknit.worker.thread_exchange.copy_requests import StateCopy
-from reknit.worker.thread_exchange.tasks import (
+from reknit.events import Event, Member, StepsCommitted, WorldChanged
+from reknit.worker.collective.group_transport import GroupTransport
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.process_group import Make
+from reknit.worker.collective.redundant_computation import Try
+from reknit.worker.collective.step_agreement import SlotNote
+from reknit.worker.ring import next_task
+from reknit.worker.ring.copy_requests import StateCopy
+from reknit.worker.ring.event_sink import Outlet
+from reknit.worker.ring.ring_thread import Engine
+from reknit.worker.ring.tasks import (
     Apply,
     Audit,
     Begin,
@@ -35,8 +36,7 @@ from reknit.worker.thread_exchange.tasks import (
     Restore,
     Verify,
 )
-from reknit.worker.transport.group_transport import GroupTransport
-from reknit.worker.transport.process_group import Make
+from reknit.worker.state.digest import MAJORITY
 from support.ring.exchange import exchange
 
 FLOATS = 3000

@@ -23,8 +23,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from reknit.core import msgpack_codec
-from reknit.core.events import Member
+from reknit.events import Member
+from reknit.runtime import msgpack_codec
 from reknit.worker.links import frames
 from support.ring.rings import PretendWorker
 

@@ -26,7 +26,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from reknit.core.security import authority
+from reknit.security import authority
 from support.agents import until
 from support.launchers import Command, Place
 from support.runs.hosts import Host, Hosts

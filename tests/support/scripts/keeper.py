@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.utils.data import TensorDataset
 
-from reknit.core.atomic_file import DurableFile
+from reknit.runtime.atomic_file import DurableFile
 
 
 def train(ring: Any, gate: Any, path: str, **_: Any) -> list[bool]:

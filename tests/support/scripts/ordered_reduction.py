@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import reknit
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 
 dist.init_process_group("gloo")
 torch.manual_seed(0)

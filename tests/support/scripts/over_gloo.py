@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
-from reknit.worker.transport import choice, process_group
+from reknit.worker.collective import choice, process_group
 from support import cases
 
 LINGERS = 5.0

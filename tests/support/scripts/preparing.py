@@ -7,7 +7,7 @@ import signal
 import time
 from pathlib import Path
 
-from reknit.worker.session.once_per_machine import once
+from reknit.worker.training.once_per_machine import once
 
 
 def prepare(folder: str) -> None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from reknit.core import msgpack_codec
-from reknit.core.checkpoint.manifest import Manifest, assign, chunk_file, file_numbers
-from reknit.core.events import (
+from reknit.checkpoint.manifest import Manifest, assign, chunk_file, file_numbers
+from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRequested,
@@ -16,6 +15,7 @@ from reknit.core.events import (
     StepsCommitted,
     Terms,
 )
+from reknit.runtime import msgpack_codec
 from reknit.services.checkpoint.decide import Commit, decide
 from reknit.services.checkpoint.view import View
 from support.services.desk import Desk

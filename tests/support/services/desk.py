@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from reknit.core.events import AnyPulse, Event, kind_of
-from reknit.core.service.service import Decision, Out, Tick, Told
+from reknit.events import AnyPulse, Event, kind_of
+from reknit.service_runner.service import Decision, Out, Tick, Told
 
 S = TypeVar("S")
 

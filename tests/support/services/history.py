@@ -10,7 +10,7 @@ import random
 
 import xxhash
 
-from reknit.core.events import (
+from reknit.events import (
     CheckpointCommitted,
     CheckpointRestored,
     Event,
@@ -24,8 +24,8 @@ from reknit.core.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.samples.sample_order import course_of
+from reknit.sampling.micro_batch_assignment import split
+from reknit.sampling.sample_order import course_of
 
 
 def member(worker: str, incarnation: int = 1, role: str = "active", node: str = "") -> Member:

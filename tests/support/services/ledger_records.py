@@ -5,18 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import (
-    Event,
-    JobFinished,
-    JobSubmitted,
-    Logged,
-    StepsCommitted,
-    Terms,
-)
-from reknit.core.samples.exactly_once import prove, read
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.samples.report import Proof
+from reknit.bus.bus import Received
+from reknit.events import Event, JobFinished, JobSubmitted, Logged, StepsCommitted, Terms
+from reknit.ledger.exactly_once import prove, read
+from reknit.ledger.report import Proof
+from reknit.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)  # 5 steps an epoch, the last of 2 samples

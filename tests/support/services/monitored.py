@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from reknit.core.bus.bus import Bus
-from reknit.core.events import JobSubmitted, Terms, WorkerPulse, WorkerStuck
+from reknit.bus.bus import Bus
+from reknit.events import JobSubmitted, Terms, WorkerPulse, WorkerStuck
 from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)

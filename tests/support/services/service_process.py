@@ -11,9 +11,9 @@ import sys
 from types import TracebackType
 from typing import Any, Self
 
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ControlPlaneUnreachable
-from reknit.core.settings.child_process_env import ENDPOINT, Endpoint, to_env
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
+from reknit.runtime.errors import ControlPlaneUnreachable
 
 
 class ServiceProcess:

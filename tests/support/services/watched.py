@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.core.events import Alert, JobSubmitted, NodePulse, StepsCommitted, Terms, WorkerPulse
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.core.service.reducer_types import Told
-from reknit.core.status.status import Status
+from reknit.events import Alert, JobSubmitted, NodePulse, StepsCommitted, Terms, WorkerPulse
+from reknit.sampling.micro_batch_assignment import split
+from reknit.service_runner.reducer_types import Told
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.view import View
+from reknit.status.status import Status
 from support.services.desk import Desk
 from support.services.history import member, registered, world
 

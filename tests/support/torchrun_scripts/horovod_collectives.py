@@ -3,7 +3,7 @@ import copy
 import pytest
 import torch
 import reknit.horovod as hvd
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 
 hvd.init()
 rank = hvd.rank()

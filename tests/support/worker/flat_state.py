@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reknit.core.checkpoint.tensor_layout import Layout
-from reknit.core.errors import StateError
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.runtime.errors import StateError
 from reknit.worker.state.serialization import Memory, capture, write
 from reknit.worker.state.tracked import Tracked
 

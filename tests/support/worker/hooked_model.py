@@ -9,12 +9,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from reknit.core.events import Range
-from reknit.worker.gradient.backward_hooks import REHEARSALS, STEADY, Arrivals
-from reknit.worker.gradient.flat_buffer import Flat
-from reknit.worker.gradient.overlap_trial import Overlap
+from reknit.events import Range
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.gradient.backward_hooks import REHEARSALS, STEADY, Arrivals
+from reknit.worker.training.gradient.flat_buffer import Flat
+from reknit.worker.training.gradient.overlap_trial import Overlap
 from support.ring.exchange import exchange
 
 LEARNING = STEADY + REHEARSALS

@@ -5,14 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from reknit.core.events import (
-    Event,
-    Member,
-    TargetsSet,
-    Terms,
-    WorkerRegistered,
-    WorldChanged,
-)
+from reknit.events import Event, Member, TargetsSet, Terms, WorkerRegistered, WorldChanged
 from reknit.worker.agent.decision.actions import Action, Post
 from reknit.worker.agent.decision.decide import decide
 from reknit.worker.agent.decision.detect_stopped_process import Look

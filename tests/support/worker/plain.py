@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import default_collate
 
-from reknit.core.samples.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import Course, slot_seed
 from support.cases import SEED, hashes, make, told
 
 

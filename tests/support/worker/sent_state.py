@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from reknit.core.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.tensor_layout import Layout
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.worker.flat_state import copy_out, describe

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from reknit.worker.script import program_slice
-from reknit.worker.script.program_slice import Outputs, Slice
+from reknit.worker.training.script import program_slice
+from reknit.worker.training.script.program_slice import Outputs, Slice
 
 BEGIN = """
 import math, torch

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.launcher.broker.nats_server import Broker
 from support.agents import AgentUnderTest, agent
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.events import AgentLeft, WorkerExited
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import AgentLeft, WorkerExited
+from reknit.launcher.broker.nats_server import Broker
 from support.agents import AgentUnderTest, agent, alive, until
 
 FOREVER = "import time\nprint('runs', flush=True)\nwhile True:\n    time.sleep(0.05)\n"

@@ -10,15 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import (
-    AgentLeft,
-    DrainAsked,
-    JobStopAsked,
-    WorkerExited,
-    WorkerFinished,
-    WorkerStarted,
-    WorkerStuck,
-)
+from reknit.events import AgentLeft, DrainAsked, JobStopAsked, WorkerExited, WorkerFinished, WorkerStarted, WorkerStuck
 from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
@@ -32,7 +24,7 @@ while True:
 # what a session does with SIGTERM: it goes on to the end of its step, saves, and exits with 0
 DRAINS = """
 import threading, time
-from reknit.worker.session import current_session
+from reknit.worker.training import current_session
 asked = threading.Event()
 class Current:
     step, slot, samples, bus = 1, -1, (), None

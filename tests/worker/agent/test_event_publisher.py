@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from reknit.core import telemetry
-from reknit.core.events import Event, JobFinished, Member, WorkerDying, WorkerExited, WorldChanged
+from reknit.events import Event, JobFinished, Member, WorkerDying, WorkerExited, WorldChanged
+from reknit.runtime import telemetry
 from reknit.worker.agent.cluster.worker_traces import Telling
 from reknit.worker.agent.decision.actions import Post
 

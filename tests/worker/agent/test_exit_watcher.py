@@ -14,15 +14,7 @@ from queue import SimpleQueue
 import psutil
 import pytest
 
-from reknit.core.events import (
-    Event,
-    WorkerDying,
-    WorkerExited,
-    WorkerFailed,
-    WorkerFinished,
-    WorkerStarted,
-    WorkerStuck,
-)
+from reknit.events import Event, WorkerDying, WorkerExited, WorkerFailed, WorkerFinished, WorkerStarted, WorkerStuck
 from reknit.worker.agent.process.exit_watcher import Deathwatch
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import Lifeline

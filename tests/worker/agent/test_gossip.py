@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import AgentJoined, NodePulse
+from reknit.bus.bus_thread import BusThread
+from reknit.events import AgentJoined, NodePulse
 from support.agents import AgentUnderTest, until
 
 Make = Callable[..., AgentUnderTest]

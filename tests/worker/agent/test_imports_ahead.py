@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.core.events import WorkerStarted
+from reknit.events import WorkerStarted
 from support.agents import AgentUnderTest, until
 
 Make = Callable[..., AgentUnderTest]
@@ -21,7 +21,7 @@ import os, sys, time
 from pathlib import Path
 there = "heavy" in sys.modules
 import heavy, beside
-from reknit.core.settings.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import packages_to_preload
 Path(f"there-{os.getpid()}").write_text(f"{there} {beside.__name__ in heavy.seen} {sys.argv == heavy.argv}")
 packages_to_preload.keep(packages_to_preload.beside(from_env(WORKER, WorkerContext).sources))

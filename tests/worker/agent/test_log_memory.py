@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.core.events import (
+from reknit.events import (
     Event,
     JobFinished,
     JobScaled,

@@ -11,14 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.events import (
-    AgentJoined,
-    DrainAsked,
-    NodePulse,
-    WorkerExited,
-    WorkerStarted,
-)
+from reknit.bus.bus_thread import BusThread
+from reknit.events import AgentJoined, DrainAsked, NodePulse, WorkerExited, WorkerStarted
 from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from reknit.core.events import WorkerExited, WorkerFailed, WorkerStarted
-from reknit.core.settings.child_process_env import WORKER, WorkerContext
+from reknit.config.child_process_env import WORKER, WorkerContext
+from reknit.events import WorkerExited, WorkerFailed, WorkerStarted
 from support.agents import AgentUnderTest
 
 Make = Callable[..., AgentUnderTest]
@@ -166,7 +166,7 @@ def test_a_sessions_connection_reports_the_failure(make_agent: Make, tmp_path: P
     """With `current_session` there, the failure goes through it; it knows the place in the run."""
     one = make_agent(
         """
-        from reknit.worker.session import current_session
+        from reknit.worker.training import current_session
         class Current:
             bus = None
             def failed(self, error):
@@ -183,7 +183,7 @@ def test_a_sessions_connection_reports_the_failure(make_agent: Make, tmp_path: P
 
 def test_an_error_of_the_job_is_no_failure_of_the_script(make_agent: Make) -> None:
     one = make_agent(
-        "from reknit.core.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job has 0')"
+        "from reknit.runtime.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job has 0')"
     ).submit()
     one.start()
     assert "seed is 1" in one.event(WorkerExited).stderr_tail

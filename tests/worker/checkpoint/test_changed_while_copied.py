@@ -9,9 +9,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
+from reknit.launcher.broker.nats_server import Broker
 from support.crews import Crew, until
 from support.scripts.changing import fade
 

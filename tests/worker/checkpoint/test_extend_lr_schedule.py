@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as lr
 
-from reknit.core.errors import CheckpointError
-from reknit.worker.checkpoint.extend_lr_schedule import Schedules
+from reknit.runtime.errors import CheckpointError
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.checkpoint.extend_lr_schedule import Schedules
 from support.worker.flat_state import copy_out, describe
 
 Make = Callable[[torch.optim.Optimizer, int], Any]

@@ -14,10 +14,10 @@ from safetensors.torch import save_file
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
-from reknit.core.errors import CheckpointError, ReknitError, UsageError
-from reknit.formats.find_weight_files import weight_files
-from reknit.worker.checkpoint.initial_weights import refuse_copies, take
+from reknit.checkpoint.formats.find_weight_files import weight_files
+from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.checkpoint.initial_weights import refuse_copies, take
 from support.checkpoints import save
 
 

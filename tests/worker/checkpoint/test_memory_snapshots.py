@@ -7,15 +7,15 @@ import fcntl
 import pytest
 import torch
 
-from reknit.core.events import CheckpointRestored
-from reknit.worker.checkpoint import memory_snapshots
-from reknit.worker.checkpoint.first_state import counts
-from reknit.worker.checkpoint.memory_snapshots import MemorySnapshots
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.ring.step_agreement import Settled
+from reknit.events import CheckpointRestored
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.process.node_memory import NodeMemory, Sealed
 from reknit.worker.state import serialization
-from reknit.worker.state.node_memory import NodeMemory, Sealed
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.checkpoint import memory_snapshots
+from reknit.worker.training.checkpoint.first_state import counts
+from reknit.worker.training.checkpoint.memory_snapshots import MemorySnapshots
 from support.ring.exchange import context
 from support.ring.rings import wait_until
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import torch
 
-from reknit.core import msgpack_codec
-from reknit.core.checkpoint.restore import read_checkpoint
+from reknit.checkpoint.restore import read_checkpoint
+from reknit.runtime import msgpack_codec
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 

@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from reknit.core.errors import RefusedByJob
-from reknit.core.events import WorkerRefused
-from reknit.core.samples.micro_batch_assignment import split
+from reknit.events import WorkerRefused
+from reknit.runtime.errors import RefusedByJob
+from reknit.sampling.micro_batch_assignment import split
+from reknit.worker.collective.step_agreement import Plan
 from reknit.worker.ring.majority_vote import Diverged
-from reknit.worker.ring.step_agreement import Plan
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 40

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from reknit.core.events import RingRepaired
+from reknit.events import RingRepaired
 from reknit.worker.agent.cluster import death_notices
 from reknit.worker.process.liveness_lock import Lifeline
-from reknit.worker.training_loop.job_event_listener import Hearing
+from reknit.worker.training.job_event_listener import Hearing
 from support.ring.breaks import SLOTS, calm
 from support.ring.rings import PretendWorker, Rings, wait_until
 

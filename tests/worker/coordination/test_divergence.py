@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from reknit.core.events import RingBroken, WorkerDiverged
-from reknit.worker.ring import pieces
+from reknit.events import RingBroken, WorkerDiverged
+from reknit.worker.collective import pieces
+from reknit.worker.collective.reduction import Reduction
 from reknit.worker.ring.majority_vote import Diverged
-from reknit.worker.ring.reduction import Reduction
 from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, calm_run, go_slowly, spoil
 from support.ring.rings import PretendWorker, wait_until
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from reknit.core.events import JobDoubted, WorkerDiverged
+from reknit.events import JobDoubted, WorkerDiverged
 from reknit.worker.ring.majority_vote import Diverged
 from support.ring.healing import LONG, MOMENTS, SLOTS, calm_run, go_slowly, spoil
 from support.ring.rings import PretendWorker, wait_until

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from reknit.core.events import CheckpointFailed, CheckpointWritten, Range
-from reknit.worker.checkpoint.main_thread_copies import Saving
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.ring.step_agreement import Settled
+from reknit.events import CheckpointFailed, CheckpointWritten, Range
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Settled
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.checkpoint.main_thread_copies import Saving
 from support.ring.exchange import exchange
 from support.ring.rings import Memory, wait_until
 

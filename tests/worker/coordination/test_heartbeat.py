@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from reknit.core.events import Terms
-from reknit.core.samples.sample_order import course_of
-from reknit.worker.coordination.heartbeat import Gauge
+from reknit.events import Terms
+from reknit.sampling.sample_order import course_of
+from reknit.worker.ring.heartbeat import Gauge
 from support.ring.exchange import exchange
 
 

@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
-from reknit.core.events import Range
-from reknit.worker.ring.step_agreement import Plan
-from reknit.worker.thread_exchange.copy_requests import StateCopy
+from reknit.events import Range
+from reknit.worker.collective.step_agreement import Plan
+from reknit.worker.ring.copy_requests import StateCopy
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 

@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 from typing import Any
 
-from reknit.core.events import OrderDrawn, Range, StepsCommitted
-from reknit.worker.coordination.ledger_queue import Pending, Record
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.ring.step_agreement import Settled
+from reknit.events import OrderDrawn, Range, StepsCommitted
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.ring.ledger_queue import Pending, Record
 
 
 def test_a_newcomer_publishes_the_orders_that_were_not_stored() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.worker.thread_exchange.tasks import Result
+from reknit.worker.ring.tasks import Result
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 12

@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.core.checkpoint.manifest import directory_name, file_numbers, write_manifest
-from reknit.core.events import CheckpointRequested, CheckpointRestored, CheckpointWritten
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.checkpoint.manifest import directory_name, file_numbers, write_manifest
+from reknit.config.child_process_env import Endpoint
+from reknit.events import CheckpointRequested, CheckpointRestored, CheckpointWritten
 from support.cases import SEED
 from support.checkpoints import manifest_of
 from support.crews import Crew, alone, until

@@ -15,8 +15,8 @@ import pytest
 import torch
 
 import reknit
-from reknit.core.samples.dataset_content import differing
-from reknit.core.samples.sample_order import Course
+from reknit.sampling.dataset_content import differing
+from reknit.sampling.sample_order import Course
 from reknit.worker.data import content_digest, dataset_fingerprint, script_random_generators
 from reknit.worker.data.batches import Batches
 

@@ -14,9 +14,8 @@ from torch import nn
 from torch.utils.data import DataLoader, SubsetRandomSampler
 
 import reknit
-from reknit.core.broker.nats_server import Broker
-from reknit.core.errors import UsageError
-from reknit.core.events import (
+from reknit.config.child_process_env import Endpoint
+from reknit.events import (
     CheckpointRestored,
     EvaluationDiffers,
     EvaluationFinished,
@@ -24,7 +23,8 @@ from reknit.core.events import (
     WorkerFailed,
     WorkerFinished,
 )
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.launcher.broker.nats_server import Broker
+from reknit.runtime.errors import UsageError
 from support.crews import Crew, alone, until
 from support.scripts.examined import DATA, MICRO, SAMPLES
 

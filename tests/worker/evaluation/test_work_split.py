@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.worker.evaluation.scores import Sheet, difference, pack, unpack
-from reknit.worker.evaluation.work_split import Shares, cut
+from reknit.worker.training.evaluation.scores import Sheet, difference, pack, unpack
+from reknit.worker.training.evaluation.work_split import Shares, cut
 
 NAMES = ["a", "b", "c", "d"]
 never = lambda _member: False  # noqa: E731

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import torch
 
-from reknit.worker.events.step_timeline import StepTold, Timeline, is_told
+from reknit.worker.ring.step_timeline import StepTold, Timeline, is_told
 
 
 def test_few_steps_are_told_and_the_newest_is_never_long_ago() -> None:

@@ -17,12 +17,12 @@ import fsspec
 import pytest
 
 import reknit
-from reknit.core.errors import UsageError
-from reknit.core.events import Member
-from reknit.core.settings.child_process_env import Endpoint, WorkerContext
-from reknit.worker.file_cache.disk_cache import ANY_RUN, DiskCache, name_of
-from reknit.worker.file_cache.open_file import Files
-from reknit.worker.file_cache.peer_files import FileServer, ranked
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.events import Member
+from reknit.runtime.errors import UsageError
+from reknit.worker.data.file_cache.disk_cache import ANY_RUN, DiskCache, name_of
+from reknit.worker.data.file_cache.open_file import Files
+from reknit.worker.data.file_cache.peer_files import FileServer, ranked
 from reknit.worker.links.listener import Listener
 from support.buses import wait_until
 from support.servers.file_source import Source

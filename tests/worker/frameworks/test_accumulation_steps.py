@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.settings.child_process_env import Endpoint, WorkerContext
-from reknit.worker.frameworks import substitution
-from reknit.worker.frameworks.accumulation_steps import processes
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.worker.integrations import substitution
+from reknit.worker.integrations.accumulation_steps import processes
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ SCRIPTS = Path(trainer_jobs.__file__).parent
 @pytest.mark.timeout(280)
 def test_substitution_applies_to_trainers_created_indirectly(tmp_path: Path) -> None:
     script = str(SCRIPTS / "indirect_trainers.py")
-    install = "from reknit.worker.frameworks.substitution import install; install()"
+    install = "from reknit.worker.integrations.substitution import install; install()"
     command = [sys.executable, "-c", f"{install}; import runpy; runpy.run_path({script!r}, run_name='__main__')"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert "Differences from torchrun" in done.stderr

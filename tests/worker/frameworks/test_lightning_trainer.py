@@ -20,10 +20,10 @@ from lightning.pytorch.callbacks import (
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.child_process_env import WORKER
+from reknit.config.child_process_env import WORKER
 from reknit.lightning import Trainer
-from reknit.worker.frameworks.lightning import csv_writer
+from reknit.runtime.errors import UsageError
+from reknit.worker.integrations.lightning import csv_writer
 
 
 def points(count: int, seed: int) -> TensorDataset:

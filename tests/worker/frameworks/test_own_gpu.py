@@ -2,7 +2,7 @@
 
 import pytest
 
-from reknit.worker.frameworks.substitution import gpu_of_worker
+from reknit.worker.integrations.substitution import gpu_of_worker
 
 
 @pytest.mark.parametrize(

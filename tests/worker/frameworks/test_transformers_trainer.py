@@ -13,7 +13,7 @@ import torch
 import transformers
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
 
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.transformers import Trainer
 
 CLOCKS = ("runtime", "per_second")

@@ -15,10 +15,10 @@ from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 import reknit
-from reknit.core.errors import UsageError
-from reknit.core.events import CheckpointRequested, CheckpointWritten, StepsCommitted, WorkerCaughtUp
-from reknit.core.samples.exactly_once import verify
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import CheckpointRequested, CheckpointWritten, StepsCommitted, WorkerCaughtUp
+from reknit.ledger.exactly_once import verify
+from reknit.runtime.errors import UsageError
 from support.crews import Crew, alone, until
 
 SCRIPT = "support.scripts.growing:train"

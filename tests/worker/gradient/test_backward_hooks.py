@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.worker.gradient.backward_hooks import STEADY
-from reknit.worker.gradient.flat_buffer import Flat
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.gradient.backward_hooks import STEADY
+from reknit.worker.training.gradient.flat_buffer import Flat
 from support.worker.hooked_model import LEARNING, WIDTH, Desk, expected, plain, tower, twice
 
 

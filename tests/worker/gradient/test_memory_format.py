@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from reknit.worker.gradient.flat_buffer import Flat
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.gradient.flat_buffer import Flat
 from support.worker.sent_state import send
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.worker.gradient.overlap_trial import AGAIN, BLOCK, BLOCKS, WATCH, Overlap
+from reknit.worker.training.gradient.overlap_trial import AGAIN, BLOCK, BLOCKS, WATCH, Overlap
 
 
 def run(

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.errors import UsageError
-from reknit.worker.gradient.rounds_per_step import PATIENCE, GradientNoise, Noise, observe, rounds_at, schedule
+from reknit.runtime.errors import UsageError
+from reknit.worker.training.gradient.rounds_per_step import PATIENCE, GradientNoise, Noise, observe, rounds_at, schedule
 
 SLOTS = 4
 LARGEST = 16

@@ -10,9 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.core.events import Member
-from reknit.worker.joining import peer_connection
-from reknit.worker.joining.result_backlog_limit import Limit
+from reknit.events import Member
+from reknit.worker.links import peer_connection
+from reknit.worker.ring.joining.result_backlog_limit import Limit
 from support.ring.feeds import Course, PretendMember, Truth
 from support.ring.meddler import Meddler
 from support.ring.rings import wait_until

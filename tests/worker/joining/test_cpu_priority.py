@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.worker.joining import cpu_priority
-from reknit.worker.joining.cpu_priority import BY, may_return, stand_back
+from reknit.worker.process import cpu_priority
+from reknit.worker.process.cpu_priority import BY, may_return, stand_back
 
 
 def run(source: str) -> str:
@@ -42,7 +42,7 @@ def test_a_process_stands_back_with_all_it_has_and_comes_forward_again() -> None
     said = run(
         """
         import os, subprocess, threading
-        from reknit.worker.joining import cpu_priority
+        from reknit.worker.process import cpu_priority
         def nice(thread=0): return os.getpriority(os.PRIO_PROCESS, thread)
         os.setpriority(os.PRIO_PROCESS, 0, 0)
         began = nice()
@@ -77,7 +77,7 @@ def test_a_process_stands_back_for_a_while_only() -> None:
     said = run(
         """
         import os, time
-        from reknit.worker.joining import cpu_priority
+        from reknit.worker.process import cpu_priority
         cpu_priority.PATIENCE = 0.2
         before = os.getpriority(os.PRIO_PROCESS, 0)
         assert cpu_priority.begin()
@@ -95,7 +95,7 @@ def test_the_sessions_group_stands_back_by_as_much_whatever_our_own_niceness_is(
     said = run(
         """
         import os, pathlib
-        from reknit.worker.joining import cpu_priority
+        from reknit.worker.process import cpu_priority
         os.setsid() if os.getpid() != os.getsid(0) else None
         os.setpriority(os.PRIO_PROCESS, 0, 3)
         def group(): return int(pathlib.Path("/proc/self/autogroup").read_text().split()[-1])
@@ -112,7 +112,7 @@ def test_who_could_not_come_forward_again_does_not_stand_back() -> None:
     said = run(
         """
         import os, resource
-        from reknit.worker.joining import cpu_priority
+        from reknit.worker.process import cpu_priority
         resource.setrlimit(resource.RLIMIT_NICE, (0, 0))
         os.setgroups([]); os.setgid(65534); os.setuid(65534)
         nice = os.getpriority(os.PRIO_PROCESS, 0)

@@ -10,14 +10,14 @@ import weakref
 
 import pytest
 
-from reknit.core import msgpack_codec
-from reknit.core.events import Member
-from reknit.worker.joining import peer_connection
-from reknit.worker.joining import result_stream as feed_module
-from reknit.worker.joining.result_backlog_limit import Limit
+from reknit.events import Member
+from reknit.runtime import msgpack_codec
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.links import peer_connection
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.thread_exchange.tasks import Result
+from reknit.worker.ring.joining import result_stream as feed_module
+from reknit.worker.ring.joining.result_backlog_limit import Limit
+from reknit.worker.ring.tasks import Result
 from support.ring.feeds import SECRET, Course, Truth
 from support.ring.rings import wait_until
 

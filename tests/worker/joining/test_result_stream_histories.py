@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from reknit.worker.joining import peer_connection
+from reknit.worker.links import peer_connection
 from support.ring.feeds import Course
 from support.ring.meddler import Meddler
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import Member
-from reknit.worker.joining import peer_connection
-from reknit.worker.joining.result_backlog_limit import Limit
+from reknit.events import Member
+from reknit.worker.links import peer_connection
+from reknit.worker.ring.joining.result_backlog_limit import Limit
 from support.ring.feeds import Course, PretendCandidate, Truth
 from support.ring.rings import wait_until
 
@@ -155,7 +155,7 @@ def test_a_candidate_process_that_is_stopped_delays_nobody_and_is_cut_off(monkey
     course = Course(["m0"], Truth(FLOATS), limit=Limit(32 << 20))
     code = (
         "import sys, threading\n"
-        "from reknit.core.events import Member\n"
+        "from reknit.events import Member\n"
         "from support.ring.feeds import PretendCandidate, Truth\n"
         "c = PretendCandidate('c', Truth(int(sys.argv[2])))\n"
         "c.candidate.follow([Member(worker='m0', incarnation=1, node='m0', pid=0, address=sys.argv[1])], 1, None)\n"

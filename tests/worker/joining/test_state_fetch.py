@@ -9,10 +9,11 @@ import weakref
 import numpy as np
 import pytest
 
-from reknit.core.events import Member
-from reknit.worker.joining import peer_connection, state_fetch
-from reknit.worker.joining.state_fetch import Fetcher
-from reknit.worker.thread_exchange.copy_requests import StateCopy
+from reknit.events import Member
+from reknit.worker.links import peer_connection
+from reknit.worker.ring.copy_requests import StateCopy
+from reknit.worker.ring.joining import state_fetch
+from reknit.worker.ring.joining.state_fetch import Fetcher
 from support.ring.exchange import exchange
 from support.ring.feeds import Course, Truth, digest
 from support.ring.meddler import Meddler

@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from reknit.worker.joining import peer_connection
+from reknit.worker.links import peer_connection
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.thread_exchange.copy_requests import StateCopy
+from reknit.worker.ring.copy_requests import StateCopy
 from support.ring.exchange import exchange
 from support.ring.feeds import SECRET, Course
 from support.ring.rings import wait_until

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from reknit.worker.collective.pieces import Piece, Section, Shape
+from reknit.worker.collective.reduction import Reduction
+from reknit.worker.collective.route import Route
+from reknit.worker.collective.step_agreement import Settled, Wishes
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.ring.pieces import Piece, Section, Shape
-from reknit.worker.ring.reduction import Reduction
-from reknit.worker.ring.route import Route
-from reknit.worker.ring.step_agreement import Settled, Wishes
 from support.ring.links import linked
 
 CUT = (Piece("f4", 0, 16), Piece("f4", 16, 32))

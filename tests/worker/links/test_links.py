@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core import msgpack_codec
+from reknit.runtime import msgpack_codec
 from reknit.worker.links import frames, peer_authentication
 from reknit.worker.links.connect_neighbours import WorldMoved, link_next
 from reknit.worker.links.frames import Kind

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 
-from reknit.worker.numerics import kernel_digest, numeric_contract
+from reknit.worker.training.numerics import kernel_digest, numeric_contract
 
 
 @pytest.fixture(autouse=True)
@@ -74,7 +74,7 @@ def test_every_kernel_counts(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_another_instruction_set_sings_another_song_and_says_so() -> None:
     code = (
         "import json, torch; torch.set_num_threads(1)\n"
-        "from reknit.worker.numerics import kernel_digest, numeric_contract\n"
+        "from reknit.worker.training.numerics import kernel_digest, numeric_contract\n"
         "print(json.dumps([kernel_digest.sing(), numeric_contract.contract()]))"
     )
     env = os.environ | {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41"}

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from reknit.core.events import ChaosAsked
-from reknit.worker.process.flip_bit import Chaos, flip
+from reknit.events import ChaosAsked
 from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.flip_bit import Chaos, flip
 from support.ring.rings import wait_until
 
 

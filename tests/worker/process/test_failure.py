@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from reknit.core.errors import ControlPlaneUnreachable, RefusedByJob
-from reknit.core.events import WorkerFailed
+from reknit.events import WorkerFailed
+from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.worker.process.failure import Interrupted, is_the_scripts, one_line
-from reknit.worker.session.ring_api import Ring
-from reknit.worker.session.session import Session
+from reknit.worker.training.ring_api import Ring
+from reknit.worker.training.session import Session
 
 
 class Run:

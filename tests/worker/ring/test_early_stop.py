@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.core.samples.micro_batch_assignment import covers, split
-from reknit.worker.ring import early_stop, step_agreement
-from reknit.worker.ring.step_agreement import NEVER, Settled, Wishes
+from reknit.sampling.micro_batch_assignment import covers, split
+from reknit.worker.collective import step_agreement
+from reknit.worker.collective.step_agreement import NEVER, Settled, Wishes
+from reknit.worker.ring import early_stop
 
 RING = ["a", "b", "c"]
 

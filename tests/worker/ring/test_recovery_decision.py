@@ -6,12 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import Range
-from reknit.core.samples import micro_batch_assignment
-from reknit.worker.ring import recovery_decision, step_agreement
+from reknit.events import Range
+from reknit.sampling import micro_batch_assignment
+from reknit.worker.collective import step_agreement
+from reknit.worker.collective.step_agreement import Plan
+from reknit.worker.ring import recovery_decision
 from reknit.worker.ring.majority_vote import Wrong
 from reknit.worker.ring.recovery_decision import Diverged, Entry, decide, heal
-from reknit.worker.ring.step_agreement import Plan
 
 
 def ranges(text: str) -> tuple[Range, ...]:
@@ -259,7 +260,7 @@ def test_whoever_diverged_has_no_slots_and_learns_from_one_that_did_not(members)
 def test_entries_survive_the_wire():
     plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
     e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, digest=2**63 + 1)
-    from reknit.core import msgpack_codec
+    from reknit.runtime import msgpack_codec
 
     assert msgpack_codec.decode(msgpack_codec.encode(e), recovery_decision.Entry) == e
 
@@ -302,7 +303,7 @@ def test_merge_is_commutative(l1, l2, c1, c2):
 
 
 def test_control_survives_the_wire_and_garbage_is_named():
-    from reknit.core.errors import WireError
+    from reknit.runtime.errors import WireError
 
     w = step_agreement.Wishes(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), "ck", 7)
     s = step_agreement.Settled(ranges("a:0-8"), frozenset("b"), "ck", 7, False)

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.events import Range
-from reknit.core.samples.micro_batch_assignment import split
-from reknit.worker.ring import redundant_computation
-from reknit.worker.ring.redundant_computation import EVERY, TRIES, Try, Verdict, checks, due, weigh, words
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.ring.step_agreement import Settled
-from reknit.worker.thread_exchange.audit_tasks import Auditing
+from reknit.events import Range
+from reknit.sampling.micro_batch_assignment import split
+from reknit.worker.collective import redundant_computation
+from reknit.worker.collective.redundant_computation import EVERY, TRIES, Try, Verdict, checks, due, weigh, words
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.ring.audit_tasks import Auditing
 from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import Range
-from reknit.core.samples import micro_batch_assignment
+from reknit.events import Range
+from reknit.sampling import micro_batch_assignment
+from reknit.worker.collective.route import route
 from reknit.worker.links.frames import HEADER, PIECE
 from reknit.worker.ring import recovery_decision
 from reknit.worker.ring.recovery_decision import Entry
-from reknit.worker.ring.route import route
 
 SLOTS = 8
 

@@ -8,12 +8,12 @@ import random
 import msgspec
 import pytest
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
-from reknit.core.events import Range
-from reknit.worker.ring import step_agreement
-from reknit.worker.ring.means import fold
-from reknit.worker.ring.step_agreement import Plan, Settled, SlotNote, Wishes
+from reknit.events import Range
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
+from reknit.worker.collective import step_agreement
+from reknit.worker.collective.means import fold
+from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote, Wishes
 
 RING = ("w0", "w1", "w2")
 OWNERS = (Range(worker="w0", first=0, end=3), Range(worker="w1", first=3, end=6), Range(worker="w2", first=6, end=8))

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import (
+from reknit.bus.bus import Bus, Received
+from reknit.config.home import read_endpoint
+from reknit.events import (
     Alert,
     ChaosAsked,
     CheckpointCommitted,
@@ -25,7 +26,6 @@ from reknit.core.events import (
     WorkerFailed,
     WorldChanged,
 )
-from reknit.core.settings.home import read_endpoint
 from support.agents import until
 from support.buses import until as soon
 from support.launchers import Command, Place

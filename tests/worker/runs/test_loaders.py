@@ -6,9 +6,9 @@ from pathlib import Path
 
 import psutil
 
-from reknit.core.events import WorkerDiverged
-from reknit.core.samples.exactly_once import verify
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import WorkerDiverged
+from reknit.ledger.exactly_once import verify
 from support.crews import Crew, alone, until
 
 SCRIPT = "support.scripts.loaders:train"

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from reknit.core.bus.bus import Bus, Received
-from reknit.core.events import JobFinished, JobInexact, WorkerCaughtUp, WorkerFailed, WorkerRefused, WorldChanged
-from reknit.core.settings.home import read_endpoint
+from reknit.bus.bus import Bus, Received
+from reknit.config.home import read_endpoint
+from reknit.events import JobFinished, JobInexact, WorkerCaughtUp, WorkerFailed, WorkerRefused, WorldChanged
 from support.buses import until as soon
 from support.launchers import Place
 

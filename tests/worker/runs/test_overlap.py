@@ -24,7 +24,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.worker.session import current_session
+from reknit.worker.training import current_session
 
 what = sys.argv[1]
 torch.set_num_threads(1)

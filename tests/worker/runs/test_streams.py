@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import WorkerFinished
-from reknit.core.samples.exactly_once import verify
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import WorkerFinished
+from reknit.ledger.exactly_once import verify
 from support.crews import Crew, alone
 
 SCRIPT = "support.scripts.streams:train"

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.events import WorkerFailed
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.worker.script.exception_listener import ErrorListener
+from reknit.config.child_process_env import Endpoint
+from reknit.events import WorkerFailed
+from reknit.launcher.broker.nats_server import Broker
+from reknit.worker.training.script.exception_listener import ErrorListener
 from support.crews import Crew, alone, until
 from support.scripts.catching import train
 

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
 import reknit
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from support.scripts.passes import X, Y, net
 from support.worker.small_loop import Loss, run

@@ -17,14 +17,14 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
 import reknit
-from reknit.core import msgpack_codec
-from reknit.core.broker.nats_server import Broker
-from reknit.core.errors import RefusedByJob, StateError
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.launcher.broker.nats_server import Broker
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import RefusedByJob, StateError
 from reknit.worker.process import script_misuse
-from reknit.worker.script import value_snapshot
-from reknit.worker.script.resolve_objects import Variable
-from reknit.worker.script.transfer_untracked_variables import OwnVariables
+from reknit.worker.training.script import value_snapshot
+from reknit.worker.training.script.resolve_objects import Variable
+from reknit.worker.training.script.transfer_untracked_variables import OwnVariables
 from support.crews import Crew, alone, until
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import X, Y, net
@@ -327,7 +327,7 @@ def test_a_script_that_cannot_be_looked_through_is_told_what_does_not_go_along(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Said once, and only when somebody comes later: alone, or in a calm run, it is no matter."""
-    monkeypatch.setattr("reknit.worker.script.expression_flow._MOST", 3)
+    monkeypatch.setattr("reknit.worker.training.script.expression_flow._MOST", 3)
     given: list[OwnVariables] = []
     begin = OwnVariables.begin
     monkeypatch.setattr(OwnVariables, "begin", lambda self, frame: (given.append(self), begin(self, frame)))

@@ -7,7 +7,7 @@ import contextlib
 import pytest
 
 import reknit
-from reknit.worker.session import current_session, process_main
+from reknit.worker.training import current_session, process_main
 
 
 def test_a_signal_whose_exception_an_import_has_swallowed_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,19 +12,13 @@ import pytest
 import torch
 
 import reknit
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.errors import ShardsFailed, StateError, UsageError
-from reknit.core.events import (
-    JobSubmitted,
-    LeaseGranted,
-    ShardsReported,
-    WorkerDying,
-    WorkerLeasing,
-)
-from reknit.core.settings.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.events import JobSubmitted, LeaseGranted, ShardsReported, WorkerDying, WorkerLeasing
+from reknit.runtime.errors import ShardsFailed, StateError, UsageError
 from reknit.worker.process.failure import Left
-from reknit.worker.session import current_session, lease_api
-from reknit.worker.session.lease_api import Lease, Shard
+from reknit.worker.training import current_session, lease_api
+from reknit.worker.training.lease_api import Lease, Shard
 from support.buses import wait_until
 from support.services.service_process import ServiceProcess
 

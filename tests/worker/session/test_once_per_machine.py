@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import reknit
-from reknit.core.errors import UsageError
-from reknit.worker.session.once_per_machine import once
+from reknit.runtime.errors import UsageError
+from reknit.worker.training.once_per_machine import once
 from support.crews import server
 from support.launchers import Place
 from support.scripts.preparing import prepare

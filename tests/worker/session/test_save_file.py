@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import reknit
-from reknit.core.errors import UsageError
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.runtime.errors import UsageError
 from support.crews import Crew
 
 SCRIPT = "support.scripts.keeper:train"

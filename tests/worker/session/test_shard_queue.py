@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reknit.core.events import FailedShard, Taken
-from reknit.worker.session.shard_queue import Report, ShardsInHand
+from reknit.events import FailedShard, Taken
+from reknit.worker.training.shard_queue import Report, ShardsInHand
 
 
 def at_work(seconds: float, count: int = 1) -> tuple[ShardsInHand, float]:

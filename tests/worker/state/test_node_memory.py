@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.errors import StateError
+from reknit.runtime.errors import StateError
+from reknit.worker.process.node_memory import NodeMemory
 from reknit.worker.state.memory_file import MemoryFile, newest, opened, unchanged
-from reknit.worker.state.node_memory import NodeMemory
 
 SIZE = 3_000_001
 WRITER = """

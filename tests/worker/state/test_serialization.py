@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.core.checkpoint.tensor_layout import ITEM_BYTES, Layout
-from reknit.core.errors import StateError, WireError
-from reknit.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.formats.non_tensor_codec import dtype_named
+from reknit.checkpoint.tensor_layout import ITEM_BYTES, Layout
+from reknit.runtime.errors import StateError, WireError
 from reknit.worker.state.serialization import capture, load
 from reknit.worker.state.tracked import Tracked
 from support.worker.flat_state import copy_out, describe

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler
 
-from reknit.core.errors import StateError
+from reknit.runtime.errors import StateError
 from reknit.worker.state.serialization import digest, load
 from reknit.worker.state.tracked import Tracked
 from support.worker.sent_state import flat, send, small, train, two_groups

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from reknit.core.errors import StateError
+from reknit.runtime.errors import StateError
 from reknit.worker.state import snapshot as module
 from reknit.worker.state.serialization import load
 from reknit.worker.state.snapshot import Snapshot, SnapshotMemory, Snapshotter, free_memory

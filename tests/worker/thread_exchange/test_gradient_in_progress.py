@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.core.events import RingBroken
+from reknit.events import RingBroken
+from reknit.worker.collective.pieces import Shape
+from reknit.worker.collective.reduction import Reduction
 from reknit.worker.links.frames import Kind
-from reknit.worker.ring.pieces import Shape
-from reknit.worker.ring.reduction import Reduction
 from support.ring.rings import FLOATS, PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 10

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from reknit.core.events import Range
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.ring.resend_result import Committed
-from reknit.worker.ring.step_agreement import Settled, SlotNote, Wishes, decode, encode, settle
-from reknit.worker.thread_exchange.newcomer_self_check import Rehearsal, gradient_digest
+from reknit.events import Range
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Settled, SlotNote, Wishes, decode, encode, settle
+from reknit.worker.ring.newcomer_self_check import Rehearsal, gradient_digest
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 OWNERS = (Range(worker="a", first=0, end=3), Range(worker="b", first=3, end=6))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, Event
-from reknit.worker.thread_exchange.save_before_leave import END, LastSave
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, Event
+from reknit.worker.ring.save_before_leave import END, LastSave
 
 
 def asked(checkpoint: str) -> Event:

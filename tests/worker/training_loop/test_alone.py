@@ -13,8 +13,8 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
 import reknit
-from reknit.core.errors import StateError, UsageError
-from reknit.core.samples.sample_order import Course, slot_seed
+from reknit.runtime.errors import StateError, UsageError
+from reknit.sampling.sample_order import Course, slot_seed
 
 SLOTS, MICRO, SAMPLES, EPOCHS = 4, 6, 50, 2
 
@@ -287,7 +287,7 @@ def test_nothing_is_left_after_a_session():
 def test_a_script_trains_once_and_is_told_how_to_train_folds(monkeypatch):
     """https://github.com/Lightning-AI/pytorch-lightning/issues/2940: of three folds only the first would be trained."""
     through_reknit(nn.Linear(8, 2), adamw, data())
-    monkeypatch.setattr("reknit.worker.session.ring_api._is_a_script", lambda: True)
+    monkeypatch.setattr("reknit.worker.training.ring_api._is_a_script", lambda: True)
     with pytest.raises(UsageError, match="again after a training that is over") as error:
         reknit.join()
     assert "reknit run --job fold$fold" in error.value.hint

@@ -14,10 +14,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.core.broker.nats_server import Broker
-from reknit.core.errors import UsageError
-from reknit.core.events import WorkerRefused
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import WorkerRefused
+from reknit.launcher.broker.nats_server import Broker
+from reknit.runtime.errors import UsageError
 from support.crews import Crew, alone, until
 from support.scripts.changing import CHANGES, train
 

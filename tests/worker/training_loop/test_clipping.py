@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.core.errors import NotFinite, UsageError
+from reknit.runtime.errors import NotFinite, UsageError
 
 
 def norm_of(model: nn.Module) -> float:

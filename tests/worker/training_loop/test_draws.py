@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 import reknit
-from reknit.core.errors import UsageError
-from reknit.core.samples.sample_order import Course
+from reknit.runtime.errors import UsageError
+from reknit.sampling.sample_order import Course
 
 
 def test_each_draw_is_there_once_and_has_its_own_numbers() -> None:

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from reknit.worker.process import script_misuse
 from support.crews import Crew
 from support.scripts.passes import X, Y, backward, lbfgs, net

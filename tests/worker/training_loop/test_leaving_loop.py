@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from reknit.core.broker.nats_server import Broker
-from reknit.core.events import WorkerFinished, WorkerLeaving
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import WorkerFinished, WorkerLeaving
+from reknit.launcher.broker.nats_server import Broker
 from support.crews import Crew, Gate, until
 from support.scripts.leavers import train
 

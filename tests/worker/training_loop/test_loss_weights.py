@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import Dataset, default_collate
 
 import reknit
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.worker.data.count_samples_in_batch import size_of
 from reknit.worker.process import script_misuse
 

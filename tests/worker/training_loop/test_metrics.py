@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.core.errors import UsageError
-from reknit.core.events import StepNotFinite
-from reknit.core.samples.sample_order import Course
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import StepNotFinite
+from reknit.runtime.errors import UsageError
+from reknit.sampling.sample_order import Course
 from support.cases import SEED
 from support.crews import Crew, alone, until
 

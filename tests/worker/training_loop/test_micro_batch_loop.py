@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from reknit.worker.ring.redundant_computation import Try
-from reknit.worker.training_loop.micro_batch_loop import Slots
+from reknit.worker.collective.redundant_computation import Try
+from reknit.worker.training.micro_batch_loop import Slots
 
 
 def told(*, at_its_beginning: bool) -> list[Try]:

@@ -11,7 +11,7 @@ from torch.nn.utils import parametrizations, spectral_norm
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 
 DATA = TensorDataset(torch.arange(48).reshape(12, 4) % 7)
 

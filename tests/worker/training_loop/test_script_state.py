@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import reknit
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.cases import CASES, Case, hashes, make

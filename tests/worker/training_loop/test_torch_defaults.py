@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.worker.numerics import kernel_digest
+from reknit.worker.training.numerics import kernel_digest
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import reknit
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from support.scripts.passes import ROWS, backward, net
 from support.worker.loop_bodies import equal, plain, train

@@ -8,11 +8,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from reknit.core.errors import UsageError
-from reknit.core.settings.resolve import resolve
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.transport.choice import Choice, check
-from reknit.worker.transport.interface import Tcp
+from reknit.config.resolve import resolve
+from reknit.runtime.errors import UsageError
+from reknit.worker.collective.choice import Choice, check
+from reknit.worker.collective.interface import Tcp
+from reknit.worker.collective.pieces import Section, Shape
 
 HERE = [torch.zeros(1)]
 

@@ -11,18 +11,17 @@ import pytest
 import torch
 import xxhash
 
-from reknit.core.events import Range
+from reknit.events import Range
+from reknit.worker.collective import buffer_schema, group_transport, pieces
+from reknit.worker.collective.buffer_schema import ContentsDiffer, Item
+from reknit.worker.collective.group_transport import GroupTransport, Unusable
+from reknit.worker.collective.link_watch import Watch
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.reduction import Reduction
+from reknit.worker.collective.route import Route
+from reknit.worker.collective.step_agreement import Settled, Wishes
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
-from reknit.worker.ring import buffer_schema, pieces
-from reknit.worker.ring.buffer_schema import ContentsDiffer, Item
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.ring.reduction import Reduction
-from reknit.worker.ring.route import Route
-from reknit.worker.ring.step_agreement import Settled, Wishes
-from reknit.worker.transport import group_transport
-from reknit.worker.transport.group_transport import GroupTransport, Unusable
-from reknit.worker.transport.link_watch import Watch
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 

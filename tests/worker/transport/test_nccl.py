@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.worker.ring.pieces import Section, Shape
-from reknit.worker.transport.choice import Choice
+from reknit.config.child_process_env import Endpoint
+from reknit.worker.collective.choice import Choice
+from reknit.worker.collective.pieces import Section, Shape
 from support.crews import Crew
 
 GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0

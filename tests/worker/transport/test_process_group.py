@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from torch._C._distributed_c10d import Store
 
+from reknit.worker.collective.all_gather import circulate
+from reknit.worker.collective.process_group import MeetingStore
 from reknit.worker.links.link import Link
-from reknit.worker.ring.all_gather import circulate
-from reknit.worker.transport.process_group import MeetingStore
 from support.ring.pairs import pair
 
 

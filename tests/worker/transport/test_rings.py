@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.core.events import RingBroken
-from reknit.worker.transport import ordered_fold
+from reknit.events import RingBroken
+from reknit.worker.collective import ordered_fold
 from support.ring.rings import SHAPE, PretendWorker, Rings, wait_until
 from support.scripts.over_gloo import Backend
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from reknit.core.events import RingRecovered
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
+from reknit.events import RingRecovered
 from support.crews import Crew, alone
 
 CALM, SCRIPT = "support.cases:train", "support.scripts.over_gloo:train"

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Mapping
 from contextlib import suppress
 
-from reknit.core.settings.child_process_env import WORKER
+from reknit.config.child_process_env import WORKER
 from reknit.worker.agent import procfs
 
 from .process_ownership import Kin

@@ -15,7 +15,7 @@ from typing import Self
 
 import msgspec
 
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.config.child_process_env import Endpoint
 from reknit.worker.process.liveness_lock import Lifeline
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 
-from reknit.core.bus.bus_thread import BusThread
-from reknit.core.errors import ReknitError, Unauthorized
-from reknit.core.events import AgentLeft
+from reknit.bus.bus_thread import BusThread
+from reknit.events import AgentLeft
+from reknit.runtime.errors import ReknitError, Unauthorized
 from reknit.worker.agent import procfs
 from reknit.worker.process.liveness_lock import Lifeline
 

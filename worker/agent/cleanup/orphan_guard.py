@@ -15,7 +15,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from reknit.core.prctl import adopt_orphans, die_with_parent
+from reknit.runtime.prctl import adopt_orphans, die_with_parent
 from reknit.worker.agent.procfs import table
 
 from .process_ownership import descendants

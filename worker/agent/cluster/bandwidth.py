@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-from reknit.core.errors import ReknitError
-from reknit.core.events import AgentJoined, Event, Member, WorldChanged
-from reknit.core.settings.child_process_env import RunContext
-from reknit.worker.joining import peer_connection
-from reknit.worker.joining.peer_server import SideServer
+from reknit.config.child_process_env import RunContext
+from reknit.events import AgentJoined, Event, Member, WorldChanged
+from reknit.runtime.errors import ReknitError
+from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
+from reknit.worker.links.peer_server import SideServer
 
 if TYPE_CHECKING:
     from reknit.worker.links.listener import Listener

@@ -9,12 +9,12 @@ import contextlib
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import ReknitError
-from reknit.core.events import Member, WorldChanged
-from reknit.core.run.ring_repair_without_broker import PURPOSE, Death, left_out
-from reknit.core.settings.child_process_env import RunContext
-from reknit.worker.joining import peer_connection
+from reknit.config.child_process_env import RunContext
+from reknit.events import Member, WorldChanged
+from reknit.run.ring_repair_without_broker import PURPOSE, Death, left_out
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import ReknitError
+from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
 from reknit.worker.process.liveness_lock import Lifeline

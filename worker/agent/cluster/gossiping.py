@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from reknit.core import log
-from reknit.core.discovery.address import Address, join
-from reknit.core.errors import WireError
-from reknit.core.security.key_file import read_key
+from reknit.config.discovery.address import Address, join
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self
 from reknit.gossip.packets.codec import Seal
 from reknit.gossip.preset import Preset
+from reknit.runtime import log
+from reknit.runtime.errors import WireError
+from reknit.security.key_file import read_key
 
 _BUFFER = 1 << 20
 

@@ -6,9 +6,9 @@ else's world can follow on an older one.
 
 from __future__ import annotations
 
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import StaleWorld
-from reknit.core.events import Event, WorldChanged, kind_of
+from reknit.bus.bus import Bus
+from reknit.events import Event, WorldChanged, kind_of
+from reknit.runtime.errors import StaleWorld
 
 from .log_memory import Remembered, missing
 

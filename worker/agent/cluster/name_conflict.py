@@ -14,8 +14,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ControlPlaneUnreachable, UsageError
+from reknit.bus.bus import Bus
+from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 
 PATIENCE = 2.0
 """Seconds that a living agent may take to answer; a free name costs none of them."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from reknit.core.bus.bus import Bus
-from reknit.core.events.subjects import valid_name
-from reknit.core.settings.worker_log_tail import newest_lines, service_of
+from reknit.bus.bus import Bus
+from reknit.config.worker_log_tail import newest_lines, service_of
+from reknit.events.subjects import valid_name
 
 
 async def answer(bus: Bus, job: str, node: str, folder: str) -> None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from reknit.core import telemetry
-from reknit.core.bus.bus import Bus
-from reknit.core.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
-from reknit.core.status.explain_exit_status import in_words
+from reknit.bus.bus import Bus
+from reknit.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
+from reknit.runtime import telemetry
+from reknit.status.explain_exit_status import in_words
 from reknit.worker.agent.decision.actions import Post
 
 Process = tuple[str, int]

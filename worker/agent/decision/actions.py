@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from reknit.core.events import Event, WorldChanged
+from reknit.events import Event, WorldChanged
 
 from .state import State
 

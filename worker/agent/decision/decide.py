@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     DrainAsked,
     Event,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal
 
-from reknit.core.events import WorkerDying, WorkerExited
-from reknit.core.status.explain_exit_status import in_words, signal_name
+from reknit.events import WorkerDying, WorkerExited
+from reknit.status.explain_exit_status import in_words, signal_name
 
 from .actions import Action, Decision, Post, Say
 from .inputs import Dying, Exited, ForkFailed

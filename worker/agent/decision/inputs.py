@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from reknit.core.events import Event, RankError
+from reknit.events import Event, RankError
 
 from .detect_stopped_process import Look
 

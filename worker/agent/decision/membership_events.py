@@ -4,15 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.core.events import (
-    TargetsSet,
-    WorkerLeasing,
-    WorkerRefused,
-    WorkerRegistered,
-    WorkerUnreachable,
-    WorldChanged,
-)
-from reknit.core.wording import counted
+from reknit.events import TargetsSet, WorkerLeasing, WorkerRefused, WorkerRegistered, WorkerUnreachable, WorldChanged
+from reknit.runtime.wording import counted
 
 from .actions import Decision, Say, Watch
 from .shutdown import ask, ask_all, kill

@@ -10,8 +10,8 @@ from dataclasses import replace
 
 import msgspec
 
-from reknit.core.discovery.address import split
-from reknit.core.events import (
+from reknit.config.discovery.address import split
+from reknit.events import (
     Member,
     ModeSelected,
     NodeReady,
@@ -21,7 +21,7 @@ from reknit.core.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.core.status.explain_exit_status import signal_name
+from reknit.status.explain_exit_status import signal_name
 
 from . import shutdown
 from .actions import Decision, Post, StartRanks

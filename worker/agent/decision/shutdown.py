@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.core.events import AgentLeft, JobFinished
+from reknit.events import AgentLeft, JobFinished
 
 from .actions import Action, AskToLeave, Decision, End, Kill, Post, Say
 from .state import Place, State

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.core.events import NodeHeld
+from reknit.events import NodeHeld
 
 from .actions import Decision, Say
 from .state import State

@@ -7,7 +7,7 @@ import signal
 from dataclasses import dataclass, field
 from typing import Literal
 
-from reknit.core import events
+from reknit import events
 
 from .detect_stopped_process import Stillness
 

@@ -25,7 +25,7 @@ from reknit.worker.agent.cleanup.last_will import LastWill
 from reknit.worker.agent.cleanup.orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
 from reknit.worker.process import packages_to_preload
 from reknit.worker.restart import rank_process, store
-from reknit.worker.session import process_main
+from reknit.worker.training import process_main
 
 from .preload import PRELOAD, TEMPORARY
 from .start_preloading_forkserver import ImportsAhead

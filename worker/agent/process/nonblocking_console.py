@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from typing import BinaryIO
 
-from reknit.core.non_utf8_text import BYTES
+from reknit.runtime.non_utf8_text import BYTES
 
 _LIMIT = 4 * 1024 * 1024
 """Bytes that may wait."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from reknit.core.non_utf8_text import BYTES
+from reknit.runtime.non_utf8_text import BYTES
 
 from .nonblocking_console import Display
 from .traceback_dedup import Seen, Tracebacks

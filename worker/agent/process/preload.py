@@ -11,7 +11,7 @@ import os
 import sys
 from importlib import import_module
 
-from reknit.core import process_title
+from reknit.runtime import process_title
 from reknit.worker.agent.cleanup.orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, stand_guard
 from reknit.worker.process import sigterm
 
@@ -24,12 +24,12 @@ WARM = (
     "torch",
     "torch._dynamo",  # the first optimizer made in a process imports it: 2 to 8 s for each worker
     "reknit",
-    "reknit.core.bus.bus_thread",
-    "reknit.worker.frameworks.substitution",
-    "reknit.worker.resume.loops",
-    "reknit.worker.resume.state",
-    "reknit.worker.session.ring_api",
-    "reknit.worker.session.process_main",
+    "reknit.bus.bus_thread",
+    "reknit.worker.integrations.substitution",
+    "reknit.worker.restart.resume.loops",
+    "reknit.worker.restart.resume.state",
+    "reknit.worker.training.ring_api",
+    "reknit.worker.training.process_main",
 )
 
 

@@ -26,10 +26,9 @@ from socket import AF_UNIX, socket
 from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
-from reknit.core import process_title
-from reknit.core.prctl import die_with_parent
-from reknit.worker.joining import cpu_priority
-from reknit.worker.process import packages_to_preload, sigterm
+from reknit.runtime import process_title
+from reknit.runtime.prctl import die_with_parent
+from reknit.worker.process import cpu_priority, packages_to_preload, sigterm
 from reknit.worker.process.packages_to_preload import Imports
 
 READY = ""

@@ -7,7 +7,7 @@ from multiprocessing.connection import Connection, arbitrary_address  # type: ig
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 
-from reknit.core.wording import some
+from reknit.runtime.wording import some
 from reknit.worker.agent import procfs
 from reknit.worker.process import packages_to_preload
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from reknit.core.settings.child_process_env import AgentContext, WorkerContext, of_run, to_env
+from reknit.config.child_process_env import AgentContext, WorkerContext, of_run, to_env
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.process.liveness_lock import Lifeline
-from reknit.worker.session.process_main import Order
+from reknit.worker.training.process_main import Order
 
 
 def order_of(

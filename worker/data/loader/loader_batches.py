@@ -10,10 +10,10 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
 
-from reknit.core.errors import UsageError
-from reknit.core.events.parts import Order
-from reknit.core.samples.drawn_order import Drawn
-from reknit.core.samples.sample_order import Course, slot_seed
+from reknit.events.parts import Order
+from reknit.runtime.errors import UsageError
+from reknit.sampling.drawn_order import Drawn
+from reknit.sampling.sample_order import Course, slot_seed
 from reknit.worker.data import script_random_generators
 from reknit.worker.data.batches import Batches, Collate, Fetch, Fetched, length_of, seed_all
 

@@ -24,8 +24,8 @@ from torch._utils import ExceptionWrapper
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from reknit.core import log
-from reknit.core.prctl import die_with_parent
+from reknit.runtime import log
+from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.batches import Fetched
 
 from .autotune import Autotune

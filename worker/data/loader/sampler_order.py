@@ -17,8 +17,8 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from reknit.core.errors import UnsupportedInRingMode, UsageError
-from reknit.core.samples.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.sampling.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
 from reknit.worker.data import content_digest, script_random_generators
 from reknit.worker.data.batches import random_numbers_kept
 

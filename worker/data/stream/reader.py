@@ -12,9 +12,9 @@ import torch
 import xxhash
 from torch.utils._pytree import tree_map
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import UsageError, WireError
-from reknit.core.samples.stream_position import Cut, LaneNote
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import UsageError, WireError
+from reknit.sampling.stream_position import Cut, LaneNote
 from reknit.worker.data import script_random_generators
 from reknit.worker.data.batches import Collate, Fetch, Fetched, seed_all
 from reknit.worker.data.loader.prefetch import Wanted

@@ -17,8 +17,8 @@ from typing import Any
 
 from torch.utils.data._utils import worker as torch_worker
 
-from reknit.core.errors import UnsupportedInRingMode
-from reknit.core.samples.sample_order import slot_seed
+from reknit.runtime.errors import UnsupportedInRingMode
+from reknit.sampling.sample_order import slot_seed
 from reknit.worker.data import content_digest
 
 from .part import Opened

@@ -7,12 +7,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import UnsupportedInRingMode, UsageError
-from reknit.core.events import Content
-from reknit.core.samples import stream_position
-from reknit.core.samples.sample_order import Course, slot_seed
-from reknit.core.samples.stream_position import Cut, LaneNote, Position
+from reknit.events import Content
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.sampling import stream_position
+from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.stream_position import Cut, LaneNote, Position
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches, Collate
 from reknit.worker.data.loader.loader_batches import AHEAD

@@ -10,8 +10,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from reknit.cli import output, status_lines
-from reknit.core.wording import counted
+from reknit.cli import status_lines
+from reknit.launcher import output
+from reknit.runtime.wording import counted
 
 from .key_actions import Screen
 

@@ -13,15 +13,15 @@ from typing import Any
 from rich.console import Console
 from rich.live import Live
 
+from reknit.bus.bus import Received
 from reknit.cli import status_lines
-from reknit.cli.job_reader import Look
 from reknit.cli.job_status import told_of
-from reknit.core.bus.bus import Received
-from reknit.core.errors import ReknitError
-from reknit.core.events import AnyPulse, DrainAsked, JobScaled, WorkerPulse
-from reknit.core.status import validate_request
-from reknit.core.status.fold import hear, see
-from reknit.core.status.status import Status
+from reknit.events import AnyPulse, DrainAsked, JobScaled, WorkerPulse
+from reknit.launcher.job_reader import Look
+from reknit.runtime.errors import ReknitError
+from reknit.status import validate_request
+from reknit.status.fold import hear, see
+from reknit.status.status import Status
 
 from .drawing import draw
 from .key_actions import Asked, Drain, Quit, Scale, Screen, press

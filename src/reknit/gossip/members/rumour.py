@@ -12,7 +12,7 @@ import enum
 import msgspec
 import xxhash
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 
 
 class State(enum.IntEnum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 
 from .roster_and_observer_rings import PARTS, Roster, part_of, place_in, shared
 from .rumour import Rumour, State, newer

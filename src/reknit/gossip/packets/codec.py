@@ -17,8 +17,8 @@ import os
 import struct
 from typing import Final
 
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
 
 from .message import Packet
 from .replay import Replay

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from reknit.core.discovery.address import Address
+from reknit.config.discovery.address import Address
 from reknit.gossip.identity import Self
 from reknit.gossip.members.rumour import Rumour, State
 from reknit.gossip.members.view import View

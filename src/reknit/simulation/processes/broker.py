@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from reknit.core.events import Event, NodePulse, WorkerPulse, kind_of
+from reknit.events import Event, NodePulse, WorkerPulse, kind_of
 from reknit.simulation.clock import Clock
 from reknit.simulation.network import Network
 

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from reknit.core.events import Event, NodePulse, WorkerPulse
+from reknit.events import Event, NodePulse, WorkerPulse
 from reknit.simulation.clock import Clock
 from reknit.simulation.network import NEAR, RETRANSMIT, Network
 

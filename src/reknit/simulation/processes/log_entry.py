@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
-from reknit.core.events import Event
+from reknit.events import Event
 
 Answer = Literal["stored", "stale"]
 

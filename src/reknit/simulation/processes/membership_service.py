@@ -1,4 +1,4 @@
-"""Twin of a membership service: the real reducer, run over the log as `core.service.Runner` runs it.
+"""Twin of a membership service: the real reducer, run over the log as `service_runner.Runner` runs it.
 
 What the runner does and this one does too: read the log first, with nothing asked for; then ticks ten times a second
 and one early if the reducer asks; publications one after the other, each given up after a while; one dial at a time for
@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Literal, TypeAlias
 
-from reknit.core.events import NodePulse, WorkerPulse, kind_of
-from reknit.core.service.reducer_types import Decision, Disconnected, Out, Tick, Told
+from reknit.events import NodePulse, WorkerPulse, kind_of
+from reknit.service_runner.reducer_types import Decision, Disconnected, Out, Tick, Told
 from reknit.services.membership.decide import DIAL_TIMEOUT, DIALS, Dial, decide
 from reknit.services.membership.state.view import View
 

@@ -11,8 +11,8 @@ import random
 from collections.abc import Sequence
 from typing import Literal, Protocol, TypeAlias
 
-from reknit.core.discovery.address import Address
-from reknit.core.events import AgentJoined, NodePulse, WorkerDying, WorkerExited, WorkerStarted, heartbeats
+from reknit.config.discovery.address import Address
+from reknit.events import AgentJoined, NodePulse, WorkerDying, WorkerExited, WorkerStarted, heartbeats
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self

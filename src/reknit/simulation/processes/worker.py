@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from typing import Literal, Protocol
 
-from reknit.core.events import RingBroken, Terms, WorkerCaughtUp, WorkerPulse, WorkerRegistered, WorldChanged
+from reknit.events import RingBroken, Terms, WorkerCaughtUp, WorkerPulse, WorkerRegistered, WorldChanged
 from reknit.simulation.clock import Clock
 
 from .broker import Broker

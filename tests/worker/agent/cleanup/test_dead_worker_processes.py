@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.core.events import WorkerExited, WorkerStarted
+from reknit.events import WorkerExited, WorkerStarted
 from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
@@ -136,7 +136,7 @@ for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4)):
 @pytest.mark.slow
 def test_loader_processes_end_with_their_worker(make_agent: Make) -> None:
     one = (
-        make_agent(LOADER).submit().start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.session.process_main"})
+        make_agent(LOADER).submit().start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.training.process_main"})
     )
     kills = 5  # each is answered with a longer pause
     shm = len(list(Path("/dev/shm").iterdir()))

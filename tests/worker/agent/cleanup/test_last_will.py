@@ -10,9 +10,9 @@ from tempfile import TemporaryDirectory
 import psutil
 import pytest
 
-from reknit.core.bus.bus import Received
-from reknit.core.events import AgentJoined, AgentLeft, WorkerExited
-from reknit.core.settings.child_process_env import Endpoint
+from reknit.bus.bus import Received
+from reknit.config.child_process_env import Endpoint
+from reknit.events import AgentJoined, AgentLeft, WorkerExited
 from reknit.worker.agent.cleanup import last_will
 from reknit.worker.agent.cleanup.last_will import LastWill
 from support.agents import AgentUnderTest, alive, until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from reknit.core.events import (
+from reknit.events import (
     AgentJoined,
     AgentLeft,
     DrainAsked,

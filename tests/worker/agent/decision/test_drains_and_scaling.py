@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from reknit.core.events import (
+from reknit.events import (
     AgentLeft,
     DrainAsked,
     JobFinished,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.core.events import NodeHeld
+from reknit.events import NodeHeld
 from reknit.worker.agent.decision.actions import Fork, Say
 from support.worker.nodes import Node
 

@@ -5,7 +5,7 @@ import signal
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.core.events import (
+from reknit.events import (
     DrainAsked,
     JobFinished,
     JobStopAsked,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.core.events import DrainAsked
+from reknit.events import DrainAsked
 from reknit.worker.agent.decision.actions import AskToLeave, End, Fork, Say
 from support.worker.nodes import Node
 

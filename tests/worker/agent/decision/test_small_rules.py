@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.core.status.explain_exit_status import in_words, signal_name
+from reknit.status.explain_exit_status import in_words, signal_name
 from reknit.worker.agent.cluster.contact import Contact
 from reknit.worker.agent.decision.detect_stopped_process import Look, Notice, Stillness, follow
 from reknit.worker.agent.decision.restart import after_exit, pause_after

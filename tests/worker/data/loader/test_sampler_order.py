@@ -20,7 +20,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.worker.data.loader import loader_batches
 from reknit.worker.data.loader.loader_batches import LoaderBatches
 

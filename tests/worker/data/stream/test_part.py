@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from reknit.core.errors import UsageError
+from reknit.runtime.errors import UsageError
 from reknit.worker.data.choose_batches import batches_of
 from reknit.worker.data.stream.part import Mark, Opened, Part
 from reknit.worker.data.stream.split import Split

@@ -11,13 +11,14 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from reknit.cli import options, output
-from reknit.cli.job_reader import asks_broker, folder_here, looking
-from reknit.core.checkpoint.find_by_name import Place, find
-from reknit.core.checkpoint.storage_interface import is_address
-from reknit.core.events import JobSubmitted
-from reknit.core.settings.home import Home
-from reknit.core.settings.settings import Settings
+from reknit.checkpoint.find_by_name import Place, find
+from reknit.checkpoint.storage_interface import is_address
+from reknit.cli import options
+from reknit.config.home import Home
+from reknit.config.settings import Settings
+from reknit.events import JobSubmitted
+from reknit.launcher import output
+from reknit.launcher.job_reader import asks_broker, folder_here, looking
 
 T = TypeVar("T")
 Finder = Callable[[], Place]

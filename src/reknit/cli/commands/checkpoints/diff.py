@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import verb
-from reknit.core.wording import counted
+from reknit.launcher import output
+from reknit.runtime.wording import counted
 
 from .checkpoint_argument import Finder, chosen, of_job
 
 _HELP = "An id, step or folder of a checkpoint, or a file with weights."
 
 if TYPE_CHECKING:
-    from reknit.formats.compare import Difference
+    from reknit.checkpoint.formats.compare import Difference
 
 
 @verb
@@ -33,7 +34,7 @@ def diff(
 
     Both are held in memory. Of a file only the model's weights are compared.
     """
-    from reknit.formats.compare import comparable, compare
+    from reknit.checkpoint.formats.compare import comparable, compare
 
     place = functools.cache(place)  # it says which job is meant
     states = [_state(said, place) for said in (a, b)]
@@ -55,10 +56,10 @@ def _row(one: Difference) -> tuple[str, ...]:
 
 
 def _state(said: str, place: Finder) -> Any:
-    from reknit.core.checkpoint.restore import read_checkpoint
-    from reknit.formats.find_weight_files import weight_files
-    from reknit.formats.read_weights import read_weights
-    from reknit.formats.state_dicts import state_dicts
+    from reknit.checkpoint.formats.find_weight_files import weight_files
+    from reknit.checkpoint.formats.read_weights import read_weights
+    from reknit.checkpoint.formats.state_dicts import state_dicts
+    from reknit.checkpoint.restore import read_checkpoint
 
     if Path(said).exists() and not said.isdecimal() and (found := weight_files(said)).form != "reknit":
         return read_weights(found)

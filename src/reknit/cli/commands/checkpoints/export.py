@@ -7,10 +7,11 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import options, output
+from reknit.checkpoint.find_by_name import LATEST
+from reknit.cli import options
 from reknit.cli.app import verb
-from reknit.core.checkpoint.find_by_name import LATEST
-from reknit.core.wording import some
+from reknit.launcher import output
+from reknit.runtime.wording import some
 
 from .checkpoint_argument import Finder, WhichArgument, chosen, of_job
 
@@ -44,7 +45,7 @@ def export(
     as_json: options.JsonFlag = False,
 ) -> None:
     """Write a model out of a checkpoint for others to read: safetensors, torch.load, from_pretrained, DCP."""
-    from reknit.formats import export as formats
+    from reknit.checkpoint.formats import export as formats
 
     known = formats.form_of(to, form, what)
     written = formats.export(chosen(checkpoint, lambda path: formats.read(path, what), place), to, known, what)

@@ -7,12 +7,13 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.checkpoint.local_copies import fetch, list_checkpoints, where
+from reknit.checkpoint.manifest import Listed, verify
+from reknit.cli import options
 from reknit.cli.app import verb
-from reknit.core.checkpoint.local_copies import fetch, list_checkpoints, where
-from reknit.core.checkpoint.manifest import Listed, verify
-from reknit.core.errors import CheckpointError
-from reknit.core.wording import sized
+from reknit.launcher import output
+from reknit.runtime.errors import CheckpointError
+from reknit.runtime.wording import sized
 
 from .checkpoint_argument import Finder, of_job
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from reknit.cli import output
+from reknit.checkpoint.find_by_name import LATEST, look
+from reknit.checkpoint.manifest import MANIFEST, PIN
 from reknit.cli.app import verb
-from reknit.core.atomic_file import sync_directory
-from reknit.core.checkpoint.find_by_name import LATEST, look
-from reknit.core.checkpoint.manifest import MANIFEST, PIN
-from reknit.core.errors import UsageError
+from reknit.launcher import output
+from reknit.runtime.atomic_file import sync_directory
+from reknit.runtime.errors import UsageError
 
 from .checkpoint_argument import Finder, WhichArgument, of_job
 

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import output
+from reknit.checkpoint.delete import delete
+from reknit.checkpoint.find_by_name import look
+from reknit.checkpoint.manifest import list_manifests, parse_directory
+from reknit.checkpoint.retention import last_of
 from reknit.cli.app import verb
-from reknit.core.checkpoint.delete import delete
-from reknit.core.checkpoint.find_by_name import look
-from reknit.core.checkpoint.manifest import list_manifests, parse_directory
-from reknit.core.checkpoint.retention import last_of
-from reknit.core.errors import UsageError
+from reknit.launcher import output
+from reknit.runtime.errors import UsageError
 
 from .checkpoint_argument import Finder, WhichArgument, of_job
 

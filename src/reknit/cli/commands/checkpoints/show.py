@@ -8,11 +8,12 @@ from typing import Any
 
 import msgspec
 
-from reknit.cli import options, output
+from reknit.checkpoint.find_by_name import LATEST, look
+from reknit.checkpoint.tensor_layout import Entry
+from reknit.cli import options
 from reknit.cli.app import verb
-from reknit.core.checkpoint.find_by_name import LATEST, look
-from reknit.core.checkpoint.tensor_layout import Entry
-from reknit.core.wording import sized
+from reknit.launcher import output
+from reknit.runtime.wording import sized
 
 from .checkpoint_argument import Finder, WhichArgument, of_job
 
@@ -21,7 +22,7 @@ from .checkpoint_argument import Finder, WhichArgument, of_job
 @of_job
 def show(place: Finder, checkpoint: WhichArgument = LATEST, *, as_json: options.JsonFlag = False) -> None:
     """Say of which run and step a checkpoint is, and what it holds; no tensor is read."""
-    from reknit.core.checkpoint.restore import read_index
+    from reknit.checkpoint.restore import read_index
 
     manifest, index = read_index(look(checkpoint, place).path)
     objects: dict[str, list[Entry]] = {}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from reknit.cli import options, output
+from reknit.checkpoint import manifest
+from reknit.checkpoint.find_by_name import LATEST, find
+from reknit.cli import options
 from reknit.cli.app import verb
-from reknit.core.checkpoint import manifest
-from reknit.core.checkpoint.find_by_name import LATEST, find
-from reknit.core.wording import sized
+from reknit.launcher import output
+from reknit.runtime.wording import sized
 
 from .checkpoint_argument import Finder, WhichArgument, of_job
 

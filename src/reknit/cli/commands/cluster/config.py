@@ -7,10 +7,11 @@ from typing import Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.core.settings.resolve import unknown_env
-from reknit.core.settings.settings import env_names
+from reknit.config.resolve import unknown_env
+from reknit.config.settings import env_names
+from reknit.launcher import output
 
 group = typer.Typer(no_args_is_help=True, help="Settings.", rich_markup_mode=None)
 app.add_typer(group, name="config")

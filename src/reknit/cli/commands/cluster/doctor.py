@@ -20,14 +20,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.core.discovery.address_family import family_of, loopback
-from reknit.core.errors import ReknitError
-from reknit.core.settings import socket_folder
-from reknit.core.settings.home import Home
-from reknit.core.settings.resolve import unknown_env
-from reknit.core.settings.settings import usable_cores
+from reknit.config import socket_folder
+from reknit.config.discovery.address_family import family_of, loopback
+from reknit.config.home import Home
+from reknit.config.resolve import unknown_env
+from reknit.config.settings import usable_cores
+from reknit.launcher import output
+from reknit.runtime.errors import ReknitError
 
 _GIB = 2**30
 _SHM = Path("/dev/shm")  # noqa: S108  (looked at, not written to)
@@ -104,7 +105,7 @@ def _torch() -> Finding:
 
 
 def _nats_server() -> Finding:
-    from reknit.core.broker.nats_server import binary
+    from reknit.launcher.broker.nats_server import binary
 
     path = binary()
     said = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=10, check=False)
@@ -137,8 +138,8 @@ def _temporary() -> Finding:
 
 def _broker(nats: str) -> Finding:
     """That of the setting `nats`: whoever relies on it wants to know before a run."""
-    from reknit.cli.find_or_start_broker import given
-    from reknit.core.bus.bus import Bus
+    from reknit.bus.bus import Bus
+    from reknit.launcher.find_or_start_broker import given
 
     async def ask() -> str:
         bus = await Bus.connect(given(nats), source="doctor", timeout=4.0)

@@ -9,12 +9,13 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import find_or_start_broker, options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.control_plane import PAGE_FILE
-from reknit.core.errors import ReknitError
-from reknit.core.settings import kinds
-from reknit.core.settings.home import ControlFolder, Home, Mark
+from reknit.config import kinds
+from reknit.config.home import ControlFolder, Home, Mark
+from reknit.launcher import find_or_start_broker, output
+from reknit.launcher.control_plane import PAGE_FILE
+from reknit.runtime.errors import ReknitError
 
 from .up import PID_FILE, read_up
 

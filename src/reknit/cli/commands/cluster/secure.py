@@ -8,16 +8,17 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import find_or_start_broker, options, output
+from reknit.bus.bus import Bus
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ControlPlaneUnreachable, UsageError
-from reknit.core.security import authority
-from reknit.core.security.certificates import MOST_DAYS
-from reknit.core.security.key_file import ALL_JOBS, CONTROL, Role, day_of, key_path
-from reknit.core.settings.child_process_env import Endpoint
-from reknit.core.settings.home import Home
-from reknit.core.wording import did_you_mean
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import Home
+from reknit.launcher import find_or_start_broker, output
+from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
+from reknit.runtime.wording import did_you_mean
+from reknit.security import authority
+from reknit.security.certificates import MOST_DAYS
+from reknit.security.key_file import ALL_JOBS, CONTROL, Role, day_of, key_path
 
 _ROLES: dict[str, Role] = {"agent": "agent", "reader": "reader", "service": "service"}
 _RELOADS_WITHIN = 15.0  # seconds; whoever keeps a broker looks for news ten times a second

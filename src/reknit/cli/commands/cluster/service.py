@@ -8,13 +8,14 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import find_or_start_broker, options
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.control_plane import SERVICES
-from reknit.core.errors import ControlPlaneUnreachable, UsageError
-from reknit.core.settings import child_process_env
-from reknit.core.settings.home import Home
-from reknit.core.wording import did_you_mean
+from reknit.config import child_process_env
+from reknit.config.home import Home
+from reknit.launcher import find_or_start_broker
+from reknit.launcher.control_plane import SERVICES
+from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
+from reknit.runtime.wording import did_you_mean
 
 
 @app.command()

@@ -14,16 +14,17 @@ from typing import Annotated
 import msgspec
 import typer
 
-from reknit.cli import options, output, process_supervisor
+from reknit.bus.bus import Bus
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.control_plane import PAGE_FILE, SERVICES, STANDBY, Plane, page_of
-from reknit.cli.launch.local_addresses import check_host
-from reknit.core.bus.bus import Bus
-from reknit.core.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
-from reknit.core.non_utf8_text import from_json, to_json
-from reknit.core.settings.home import ControlFolder, Home, Mark, write_private
-from reknit.core.settings.settings import ControlSettings, doc_of
-from reknit.core.telemetry import environment
+from reknit.config.home import ControlFolder, Home, Mark, write_private
+from reknit.config.settings import ControlSettings, doc_of
+from reknit.launcher import output, process_supervisor
+from reknit.launcher.control_plane import PAGE_FILE, SERVICES, STANDBY, Plane, page_of
+from reknit.launcher.local_addresses import check_host
+from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
+from reknit.runtime.non_utf8_text import from_json, to_json
+from reknit.runtime.telemetry import environment
 
 READY = 30.0  # seconds until all services must answer
 PID_FILE = "up.json"

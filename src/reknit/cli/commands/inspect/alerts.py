@@ -8,17 +8,18 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.bus.bus import Received
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look, look_at, looking
-from reknit.core.bus.bus import Received
-from reknit.core.events import Alert
-from reknit.core.settings import kinds
-from reknit.core.settings.settings import Settings
-from reknit.core.status import validate_request
-from reknit.core.status.alerts import silenced_until
-from reknit.core.status.fold import see
-from reknit.core.status.status import Status
+from reknit.config import kinds
+from reknit.config.settings import Settings
+from reknit.events import Alert
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look, look_at, looking
+from reknit.status import validate_request
+from reknit.status.alerts import silenced_until
+from reknit.status.fold import see
+from reknit.status.status import Status
 
 from .events import row_of, told
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import sys
 
-from reknit.cli import output
 from reknit.cli.app import app, verb
-from reknit.core import msgpack_codec
-from reknit.core.errors import WireError
+from reknit.launcher import output
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
 
 
 @app.command()

@@ -10,15 +10,16 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.bus.bus import Received
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look, looking
-from reknit.core.bus.bus import Received
-from reknit.core.errors import UsageError
-from reknit.core.events import AREAS, Event, JobFinished, kind_of
-from reknit.core.settings import kinds
-from reknit.core.settings.settings import Settings
-from reknit.core.wording import did_you_mean
+from reknit.config import kinds
+from reknit.config.settings import Settings
+from reknit.events import AREAS, Event, JobFinished, kind_of
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look, looking
+from reknit.runtime.errors import UsageError
+from reknit.runtime.wording import did_you_mean
 
 _LONG = 120
 Show = Callable[[Received], None]

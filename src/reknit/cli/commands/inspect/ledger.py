@@ -8,15 +8,16 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look, look_at
-from reknit.core.errors import UsageError
-from reknit.core.events import Range
-from reknit.core.samples import exactly_once
-from reknit.core.samples.committed_steps import Line
-from reknit.core.samples.where_sample_was_used import Use, uses
-from reknit.core.settings.settings import Settings
+from reknit.config.settings import Settings
+from reknit.events import Range
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look, look_at
+from reknit.ledger import exactly_once
+from reknit.ledger.committed_steps import Line
+from reknit.ledger.where_sample_was_used import Use, uses
+from reknit.runtime.errors import UsageError
 
 group = typer.Typer(no_args_is_help=True, help="The record of committed steps.", rich_markup_mode=None)
 app.add_typer(group, name="ledger")

@@ -6,13 +6,14 @@ import asyncio
 import time
 from typing import Any
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import looking
 from reknit.cli.job_status import status_of
-from reknit.core.settings.settings import Settings
-from reknit.core.status.fold import hear
-from reknit.core.status.nodes import nodes as rows_of
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.launcher.job_reader import looking
+from reknit.status.fold import hear
+from reknit.status.nodes import nodes as rows_of
 
 _PATIENCE = 3.0  # seconds in which a heartbeat is waited for before a node is called silent
 

@@ -15,15 +15,16 @@ from pathlib import Path
 from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look, looking
-from reknit.core.discovery.address import join
-from reknit.core.discovery.address_family import loopback
-from reknit.core.errors import ControlPlaneUnreachable
-from reknit.core.prctl import mortal
-from reknit.core.settings import child_process_env
-from reknit.core.settings.settings import Settings
+from reknit.config import child_process_env
+from reknit.config.discovery.address import join
+from reknit.config.discovery.address_family import loopback
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look, looking
+from reknit.runtime.errors import ControlPlaneUnreachable
+from reknit.runtime.prctl import mortal
 
 READY = 1800.0  # seconds to read the log of some months
 SOON = 3.0  # seconds after which it is said that it takes its time

@@ -8,10 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look, look_at, looking
-from reknit.core.settings.settings import Settings
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look, look_at, looking
 
 ANSWER = 1.0  # seconds that services get to answer
 COLUMNS = ("name", "node", "address", "version", "pid", "health", "reason")

@@ -7,18 +7,19 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look, look_at
 from reknit.cli.job_status import acting
-from reknit.core.errors import UsageError
-from reknit.core.events import ShardsRequeued
-from reknit.core.leases import ranges
-from reknit.core.leases.job_leases import AREAS, Leases, see
-from reknit.core.leases.lease_state import Lease
-from reknit.core.leases.progress import progress_of
-from reknit.core.settings.settings import Settings
-from reknit.core.wording import counted, did_you_mean
+from reknit.config.settings import Settings
+from reknit.events import ShardsRequeued
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look, look_at
+from reknit.leases import ranges
+from reknit.leases.job_leases import AREAS, Leases, see
+from reknit.leases.lease_state import Lease
+from reknit.leases.progress import progress_of
+from reknit.runtime.errors import UsageError
+from reknit.runtime.wording import counted, did_you_mean
 
 group = typer.Typer(no_args_is_help=True, help="Shards that workers take by `reknit.lease`.", rich_markup_mode=None)
 app.add_typer(group, name="shards")

@@ -7,12 +7,13 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output, status_lines
+from reknit.cli import options, status_lines
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import look_at
 from reknit.cli.job_status import status_of, told_of
-from reknit.core.settings.home import Home
-from reknit.core.settings.settings import Settings
+from reknit.config.home import Home
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.launcher.job_reader import look_at
 
 
 @app.command()

@@ -7,12 +7,13 @@ import sys
 
 from rich.console import Console
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import looking
 from reknit.cli.job_status import status_of, told_of
 from reknit.cli.top.live import Top
-from reknit.core.settings.settings import Settings
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.launcher.job_reader import looking
 
 from .status import show
 

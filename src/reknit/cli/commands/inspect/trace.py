@@ -10,12 +10,13 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import folder_of
-from reknit.core.errors import MALFORMED
-from reknit.core.settings import kinds
-from reknit.core.settings.home import Home, JobFolder
+from reknit.config import kinds
+from reknit.config.home import Home, JobFolder
+from reknit.launcher import output
+from reknit.launcher.job_reader import folder_of
+from reknit.runtime.errors import MALFORMED
 
 _BAR = 32
 _OURS = "reknit."

@@ -7,12 +7,13 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import look_at
 from reknit.cli.job_status import status_of, told_of
-from reknit.core.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
-from reknit.core.status.describe_worker_counts import TO_GET_ONE, spares_of
+from reknit.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
+from reknit.launcher import output
+from reknit.launcher.job_reader import look_at
+from reknit.status.describe_worker_counts import TO_GET_ONE, spares_of
 
 
 @app.command()

@@ -7,14 +7,15 @@ from typing import Annotated, Literal, cast
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.cli.job_status import acting
-from reknit.core.errors import UsageError
-from reknit.core.events import ChaosAsked
-from reknit.core.settings import kinds
-from reknit.core.settings.settings import Settings
-from reknit.core.wording import did_you_mean
+from reknit.config import kinds
+from reknit.config.settings import Settings
+from reknit.events import ChaosAsked
+from reknit.launcher import output
+from reknit.runtime.errors import UsageError
+from reknit.runtime.wording import did_you_mean
 
 _TARGETS = ("weights", "moments", "result")
 _NUMBER = options.value(kinds.whole(-1))

@@ -7,11 +7,12 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.cli.job_status import acting
-from reknit.core.settings.settings import Settings
-from reknit.core.status import validate_request
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.status import validate_request
 
 
 @app.command()

@@ -10,14 +10,14 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import options, output
+from reknit.bus import timer_coalescing
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.launch import torchrun_flags
-from reknit.cli.launch.find_script import find
-from reknit.core.bus import timer_coalescing
-from reknit.core.settings import socket_folder
-from reknit.core.settings.home import Home
-from reknit.core.settings.settings import Settings
+from reknit.config import socket_folder
+from reknit.config.home import Home
+from reknit.config.settings import Settings
+from reknit.launcher import output, torchrun_flags
+from reknit.launcher.find_script import find
 
 
 @app.command(
@@ -44,9 +44,9 @@ def run(
     Starts what is missing: a broker and four services for the job, unless `reknit up` or --nats has them. Ctrl-C stops
     the job politely, or drains this node if others take part; once more kills all that was started.
     """
-    from reknit.cli.launch import rendezvous
-    from reknit.cli.launch.launcher import Launch
-    from reknit.cli.launch.run_spec import key_for, order_of, plane_of, random_name, take_secret
+    from reknit.launcher import rendezvous
+    from reknit.launcher.launcher import Launch
+    from reknit.launcher.run_spec import key_for, order_of, plane_of, random_name, take_secret
 
     flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
     for note in flags.notes:

@@ -9,15 +9,16 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from reknit.cli import options, output
+from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.cli.job_status import acting
-from reknit.core.errors import UsageError
-from reknit.core.settings import kinds
-from reknit.core.settings.settings import Settings
-from reknit.core.status import validate_request
-from reknit.core.status.describe_worker_counts import headcount, in_words
-from reknit.core.status.status import GONE
+from reknit.config import kinds
+from reknit.config.settings import Settings
+from reknit.launcher import output
+from reknit.runtime.errors import UsageError
+from reknit.status import validate_request
+from reknit.status.describe_worker_counts import headcount, in_words
+from reknit.status.status import GONE
 
 
 class _Negative(TyperCommand):

@@ -8,16 +8,17 @@ from typing import Annotated
 
 import typer
 
-from reknit.cli import options, output
+from reknit.bus.bus import Received
+from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.job_reader import Look
 from reknit.cli.job_status import acting
-from reknit.core.bus.bus import Received
-from reknit.core.errors import ControlPlaneUnreachable
-from reknit.core.events import JobFinished, JobStopAsked
-from reknit.core.settings import kinds
-from reknit.core.settings.settings import Settings
-from reknit.core.status.status import Status
+from reknit.config import kinds
+from reknit.config.settings import Settings
+from reknit.events import JobFinished, JobStopAsked
+from reknit.launcher import output
+from reknit.launcher.job_reader import Look
+from reknit.runtime.errors import ControlPlaneUnreachable
+from reknit.status.status import Status
 
 
 @app.command()

@@ -1,0 +1,98 @@
+"""The user's script: found and read before anything is started."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib.machinery
+import importlib.util
+import os
+import shutil
+import sys
+import traceback
+import zipfile
+from pathlib import Path
+
+from reknit.runtime.errors import UsageError
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Script:
+    """What the workers run."""
+
+    path: Path  # absolute path of the file
+    module: str  # its name if it was given as `-m name`, else empty
+    args: tuple[str, ...]  # what the user typed after it, untouched
+    typed: str  # The script as the user typed it, which becomes sys.argv[0].
+
+    @property
+    def name(self) -> str:
+        """What tells one script from another on all nodes, wherever it lies there."""
+        return self.module or self.path.name
+
+    @property
+    def stem(self) -> str:
+        """Short name for the job."""
+        return self.module.rpartition(".")[2] or self.path.stem
+
+    @property
+    def target(self) -> str:
+        """The script in the job's submission: the module's name or the absolute path."""
+        return self.module or str(self.path)
+
+
+def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = False) -> Script:
+    """Locate the script and check that it can be started, without running any of it."""
+    if no_python:
+        program = shutil.which(script)
+        if program is None:
+            raise UsageError(
+                f"the program {script!r} does not exist or is not executable",
+                hint="with --no-python, give a program on PATH or a path such as ./train.sh",
+            )
+        return Script(Path(program).absolute(), "", args, script)
+    if os.environ.get("PYTHON_EXEC"):  # Another interpreter has its own modules and syntax.
+        return Script(Path(script).absolute(), script if module else "", args, script)
+    path = _module_file(script) if module else Path(script)
+    if not module and not path.exists():
+        hint = f"the working directory is {Path.cwd()}"
+        if path.suffix != ".py" and path.with_suffix(".py").exists():
+            hint = f"did you mean {path.with_suffix('.py')}?"
+        raise UsageError(f"the script {script!r} does not exist", hint=hint)
+    if path.is_dir():
+        if importlib.machinery.PathFinder.find_spec("__main__", [str(path.absolute())]) is None:
+            raise UsageError(
+                f"the script {script!r} is a directory without __main__.py",
+                hint="give a Python file, or a module with -m",
+            )
+    elif path.is_file() and path.suffix != ".pyc" and not zipfile.is_zipfile(path):
+        _check_syntax(script, path)
+    return Script(path.absolute(), script if module else "", args, script)
+
+
+def _check_syntax(script: str, path: Path) -> None:
+    try:
+        source = path.read_bytes()
+    except OSError as error:
+        raise UsageError(f"the script {script!r} cannot be read: {error.strerror or error}") from error
+    try:
+        compile(source, str(path), "exec", dont_inherit=True)
+    except (SyntaxError, ValueError) as error:
+        shown = "".join(traceback.format_exception_only(error)).rstrip()
+        raise UsageError(f"the script {script!r} does not compile\n{shown}") from error
+
+
+def _module_file(name: str) -> Path:
+    """Return the file of a module, without running the ``__init__`` of any package."""
+    find_spec = importlib.machinery.PathFinder.find_spec
+    top, *parts = name.split(".")
+    # The second lookup finds frozen modules and editable installs.
+    spec = (find_spec(top, [str(Path.cwd()), *sys.path]) or importlib.util.find_spec(top)) if top else None
+    for part in parts:
+        spec = spec and find_spec(part, list(spec.submodule_search_locations or ()))
+    if spec is None:
+        raise UsageError(f"there is no module {name!r}", hint=f"the working directory is {Path.cwd()}")
+    if spec.submodule_search_locations is not None:
+        spec = find_spec("__main__", list(spec.submodule_search_locations))
+        if spec is None:
+            raise UsageError(f"the package {name!r} has no __main__ module, so it cannot be run")
+    return Path(spec.origin or name)

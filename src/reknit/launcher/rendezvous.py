@@ -1,0 +1,198 @@
+"""Brings the nodes of a torchrun command together: one node starts the broker, and the others wait for it.
+
+All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS sends to every
+client before authentication, contains the job's name. Nodes therefore agree on that name even if they spell the
+address differently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import hmac
+import os
+import re
+import secrets
+import signal
+import stat
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
+from reknit.config.discovery.address import join
+from reknit.config.discovery.address_family import loopback
+from reknit.config.home import Home, stored_secret
+from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized, UsageError
+
+from . import output
+from .broker.broker_files import Credentials
+from .broker.nats_server import PortInUseError
+from .control_plane import Plane
+from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
+from .torchrun_flags import Rendezvous, name_from
+
+_RETRY_INTERVAL = 0.2
+_GREETING_TIMEOUT = 3.0
+_LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
+_SERVER_NAME = re.compile(rb'"server_name":"rendezvous-[0-9a-f]+-([A-Za-z0-9_-]+)"')
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Meeting:
+    """This node's part in a rendezvous."""
+
+    rendezvous: Rendezvous
+    job: str
+    secret: str = dataclasses.field(repr=False)
+    may_host: bool  # This node starts the broker, unless another launcher on this host has started it.
+    address: str  # The address at which other nodes reach this node.
+    node: str  # The default name of this node.
+
+
+def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: str) -> Meeting:
+    """Determine this node's part. A node that cannot start the broker waits here until the broker is running.
+
+    ``job``, ``secret`` and ``host`` are empty unless the user has given them.
+    """
+    if home.secure.exists():
+        raise UsageError(
+            f"this cluster is secured, so nodes cannot meet at {rendezvous} with a shared secret",
+            hint="start the broker with `reknit up --host ADDRESS`, and add --nats KEY_FILE --job NAME on every node",
+        )
+    if not secret and not is_loopback(rendezvous.host):
+        raise UsageError(
+            f"nodes that meet at {rendezvous} need a shared secret, but REKNIT_SECRET is not set",
+            hint="generate a value once with `openssl rand -hex 32`, then `export REKNIT_SECRET=<value>` on every node",
+        )
+    if rendezvous.host == "localhost":
+        rendezvous = dataclasses.replace(rendezvous, host=loopback())
+    may_host = is_local(rendezvous.host) if rendezvous.is_host is None else rendezvous.is_host
+    if may_host:
+        job = job or name_from(node_name(), suffix=str(rendezvous.port))
+    else:
+        signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+        job = asyncio.run(_wait_for_broker(rendezvous, job))
+    address = host or _own_address(rendezvous)
+    # Launchers with different state directories or network namespaces can share a host name.
+    tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
+    return Meeting(rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}")
+
+
+def derive(secret: str, job: str, purpose: str) -> str:
+    """Derive a secret for one job and one purpose. The result does not reveal the shared secret."""
+    return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
+
+
+def credentials_of(secret: str, job: str) -> Credentials:
+    """Derive the broker's credentials from the shared secret."""
+    return Credentials(
+        # The random part lets a launcher tell its own broker from one that another launcher started at the same time.
+        server_name=f"rendezvous-{secrets.token_hex(6)}-{job}",
+        user="reknit",
+        password=derive(secret, job, "broker"),
+        system_user="system",
+        system_password=derive(secret, job, "system"),
+    )
+
+
+async def connect(meeting: Meeting, plane: Plane, source: str) -> Bus:
+    """Start the broker if that falls to this node, and connect to it."""
+    at, credentials = meeting.rendezvous, credentials_of(meeting.secret, meeting.job)
+    endpoint = Endpoint(
+        url=f"nats://{at}",
+        user=credentials.user,
+        password=credentials.password,
+        system_user=credentials.system_user,
+        system_password=credentials.system_password,
+    )
+    # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the host itself.
+    everywhere = "::" if ":" in meeting.address else "0.0.0.0"  # noqa: S104
+    plane.configure(endpoint, at.host if is_loopback(at.host) else everywhere, at.port, credentials)
+    if meeting.may_host:
+        await _start_broker(meeting, plane)
+    try:
+        return await Bus.connect(endpoint, source=source, timeout=at.timeout)
+    except Unauthorized:
+        raise Unauthorized(
+            f"the broker at {at} rejected this node's secret",
+            hint="set REKNIT_SECRET (or --secret-file) to the same value on every node",
+        ) from None
+
+
+async def _start_broker(meeting: Meeting, plane: Plane) -> None:
+    """Start the broker, or return once another launcher on this host has started it for the same job."""
+    at, deadline = meeting.rendezvous, time.monotonic() + _LOCAL_TIMEOUT
+    try:
+        while not plane.own("run"):
+            if await _job_at(at) == meeting.job:
+                return
+            if time.monotonic() > deadline:
+                raise UsageError(
+                    f"job {meeting.job!r} is already running, but its broker is not at {at}",
+                    hint="jobs that share a state directory need different values of --rdzv-id or --job",
+                )
+            await asyncio.sleep(_RETRY_INTERVAL)
+    except PortInUseError as error:
+        if await _job_at(at) != meeting.job:
+            raise UsageError(
+                f"failed to start the broker at {at}: {error}",
+                hint="give a free port in --rdzv-endpoint or --master-port",
+            ) from None
+        plane.folder = None  # The event log is in another state directory, so this launcher cannot take over.
+
+
+async def _wait_for_broker(at: Rendezvous, job: str) -> str:
+    """Wait for the broker of ``job``, or of any job if ``job`` is empty. Return the name of its job."""
+    deadline, reported = time.monotonic() + at.timeout, None
+    while not (found := await _job_at(at)) or job not in ("", found):
+        state = f"it serves job {found!r}, not {job!r}" if found else "it is not running yet"
+        if time.monotonic() > deadline:
+            raise ControlPlaneUnreachable(
+                f"timed out after {at.timeout:g} s waiting for the broker at {at}: {state}",
+                hint=f"run the same command on {at.host}. If that machine does not recognize the address as its own, "
+                "add --rdzv-conf is_host=1 there",
+            )
+        if state != reported:
+            output.note(f"waiting for the broker at {at}: {state}")
+            reported = state
+        await asyncio.sleep(_RETRY_INTERVAL)
+    return found
+
+
+async def _job_at(at: Rendezvous) -> str:
+    """Return the job whose broker listens at an address, or an empty string if there is none."""
+    try:
+        async with asyncio.timeout(_GREETING_TIMEOUT):
+            reader, writer = await asyncio.open_connection(at.host, at.port)
+            try:
+                match = _SERVER_NAME.search(await reader.readline())
+            finally:
+                writer.close()
+    except (OSError, ValueError):
+        return ""
+    return match[1].decode() if match else ""
+
+
+def _own_address(at: Rendezvous) -> str:
+    address = route_to(f"nats://{join(at.host, at.port)}")
+    if is_loopback(address) and not is_loopback(at.host):
+        address = external_address()
+        output.note(f"{at.host} has no external address on this host; using {address} (override with --local-addr)")
+    return address
+
+
+def _user_secret() -> str:
+    """Return a secret that all launchers of this user on this host share, whatever their state directories are."""
+    directory = Path(tempfile.gettempdir(), f"reknit-secret-{os.getuid()}")
+    directory.mkdir(mode=0o700, exist_ok=True)
+    status = directory.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
+        raise UsageError(
+            f"cannot store a secret in {directory}, because the directory is not private to this user",
+            hint="set REKNIT_SECRET to the same value for every node",
+        )
+    return stored_secret(directory / "secret")

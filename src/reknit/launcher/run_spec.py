@@ -1,0 +1,253 @@
+"""What a run is to do, worked out and checked from the settings before anything is started."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import secrets
+import socket
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+
+from reknit.checkpoint.formats.find_weight_files import weight_files
+from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.storage_interface import is_address
+from reknit.config import scaling_goal
+from reknit.config.child_process_env import Endpoint, RankOptions
+from reknit.config.discovery import labels
+from reknit.config.discovery.read_hosts import Source, source_of
+from reknit.config.home import Home, JobFolder, read_secret, secret_check
+from reknit.config.settings import NodeSettings, Settings
+from reknit.events import JobSubmitted
+from reknit.run.platform_run_id import identity
+from reknit.runtime.errors import Unauthorized, UsageError
+from reknit.security.key_file import Key, key_path, read_key
+
+from . import find_or_start_broker, output
+from .find_script import Script
+from .local_addresses import check_host, is_loopback, node_name
+from .preflight import check_checkpoint_dir, check_data_dir, count_workers
+from .rendezvous import Meeting, derive
+from .torchrun_flags import Interpretation, name_from
+
+_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Order:
+    """What to run."""
+
+    job: str
+    spec: JobSubmitted  # the submission that this run would make
+    here: NodeSettings  # as they were given
+    node: str
+    identity: str  # what the platform calls the run, "" if it does not say
+    labels: dict[str, str]  # what this node says of itself
+    hosts: Source | None  # where the list of hosts that take part is read, None: nobody lists them
+    secret: str
+    module: bool  # True: the script is a module's name
+    script: str  # The script as the user typed it.
+    ranks: RankOptions
+    rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
+    named: bool = False  # `--job` was given, so the command resumes the job's unfinished run.
+    secured: bool = False
+    ring: bool = False  # `--ring` was given.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PlaneAt:
+    """Where the job's control plane is, as found before anything is started."""
+
+    endpoint: Endpoint | None = None  # a broker that is given, or that of `reknit up`
+    folder: JobFolder | None = None  # else the folder whose broker is used or started
+    host: str = ""  # address that a broker started here listens on
+    port: int = 0  # port of it, 0: any
+    standby: bool = False  # a second membership service is kept as well
+    meeting: Meeting | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
+
+
+def random_name(stem: str) -> str:
+    """Return a new job name that consists of ``stem`` and 4 random characters."""
+    return name_from(stem, suffix=secrets.token_hex(2))
+
+
+def take_secret(settings: Settings) -> str:
+    """Return the secret that the user has given, if any, and remove it from the environment that children inherit."""
+    from_environment = os.environ.pop("REKNIT_SECRET", "").strip()
+    return read_secret(Path(settings.control.secret_file)) if settings.control.secret_file else from_environment
+
+
+def order_of(
+    settings: Settings,
+    flags: Interpretation,
+    script: Script,
+    folder: JobFolder,
+    *,
+    secret: str,
+    key: Key | None,
+    meeting: Meeting | None,
+) -> Order:
+    """Work out what to run. The job's directory must exist. ``secret`` is empty unless the user has given one."""
+    job = folder.name
+    wanted, node, saves = settings.job, settings.node, settings.checkpoint
+    if settings.node.host:
+        check_host(settings.node.host)
+        if settings.node.host in _WILDCARDS:
+            raise UsageError(
+                f"{settings.node.host} is no address that another machine can reach",
+                hint="give --host one of this machine's own addresses (`hostname -I` lists them)",
+            )
+    resumes = saves.resume not in ("auto", "never")
+    if resumes and not (flags.job or meeting):
+        raise UsageError(
+            "without a name each run is a job of its own, so there is nothing to resume",
+            hint="name the job that has the checkpoints: --job NAME (`reknit status --all` lists those known here)",
+        )
+    if saves.init_from and resumes:
+        raise UsageError(
+            f"--init-from cannot be combined with --resume {saves.resume}, which loads the weights from a checkpoint",
+            hint="remove one of the two flags",
+        )
+    weights = saves.init_from
+    if weights and not is_address(weights):
+        weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - without `..`
+    if weights and not folder.run_file.exists():  # else it may go on from a checkpoint, and the file be gone
+        weight_files(weights)
+    if meeting or (secret and not settings.control.secret_file):
+        # Workers receive the job's secret, so it must differ from the shared secret, which other jobs may use.
+        secret = derive(meeting.secret if meeting else secret, job, "job")
+    secret = secret or _default_secret(folder, key)
+    where = str(folder_at(saves.checkpoint_dir or str(folder.checkpoints)))
+    check_checkpoint_dir(where, job)
+    if node.data_dir:
+        check_data_dir(node.data_dir)
+    spec = JobSubmitted(
+        run=f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}",
+        script=script.target,
+        args=script.args,
+        slots=wanted.slots,
+        seed=wanted.seed,
+        min_nodes=wanted.nnodes.least,
+        max_nodes=wanted.nnodes.most,
+        nproc_per_node=count_workers(wanted.nproc_per_node),
+        spares=wanted.spares,
+        secret_check=secret_check(secret, job),
+        checkpoint_dir=where,
+        checkpoint_every_steps=saves.checkpoint_every_steps,
+        checkpoint_every_seconds=saves.checkpoint_every_seconds,
+        checkpoint_overhead=saves.checkpoint_overhead,
+        checkpoint_keep=saves.keep,
+        keep_best=saves.keep_best,
+        mode=flags.mode,
+        max_restarts=wanted.max_restarts,
+        stop_on_repeat=not settings.given("max_restarts"),
+        stuck_after=wanted.stuck_after,
+        hang_alert_after=wanted.hang_alert_after,
+        last_call=flags.last_call,
+        fresh=saves.resume == "never",
+        init_from=weights,
+        resume=resumes,
+        resume_run=saves.resume if resumes and saves.resume != "latest" else "",
+        # where arithmetic may differ the weights do, and nothing is wrong with that
+        verify_weights=wanted.verify_weights and wanted.numerics == "strict",
+        transport=wanted.transport,
+        numerics=wanted.numerics,  # type: ignore[arg-type]  # the setting takes no other words
+        chaos=wanted.allow_chaos,
+        autoscale=_autoscale(wanted.autoscale),
+        foresee=wanted.foresee,  # type: ignore[arg-type]  # the same
+        gossip=wanted.gossip if wanted.nnodes.most > 1 else "off",  # type: ignore[arg-type]  # the same
+    )
+    if key is not None:
+        check_torch_connections(node, spec)
+    at_terminal = sys.stdin is not None and sys.stdin.isatty()
+    return Order(
+        job=job,
+        spec=spec,
+        here=node,
+        node=node.node or (meeting.node if meeting else node_name()),
+        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one Slurm step.
+        identity=wanted.run_id if meeting else identity(wanted.run_id, os.environ, at_terminal=at_terminal),
+        labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
+        hosts=source_of(node.discover) if node.discover else None,
+        secret=secret,
+        secured=key is not None,
+        ring=wanted.ring,
+        module=bool(script.module),
+        script=script.typed,
+        ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=key is None or node.trust_network),
+        rendezvous=meeting is not None,
+        named=bool(wanted.job),
+    )
+
+
+def key_for(home: Home, at: PlaneAt, job: str) -> Key | None:
+    """Return the key that this run will use, if it is good for that; None where nothing is secured."""
+    own = str(key_path(home.secure)) if home.secure.exists() else ""
+    path = own if at.endpoint is None else at.endpoint.key
+    if not path:
+        if own:
+            output.warn("--nats names no key file: this run is not secured")
+        return None
+    key = read_key(path)
+    if key.role == "reader":
+        hint = "have one made that may train: reknit secure node NAME"
+        raise Unauthorized(f"the key {key.name!r} is a reader's: it may only look", hint=hint)
+    if warning := key.check(job):
+        output.warn(warning)
+    return key
+
+
+def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
+    """Reject a run in a secured cluster that needs torch's own connections, unless the network is trusted."""
+    if node.trust_network:
+        return
+    if spec.transport != "tcp":
+        feature = f"--transport {spec.transport}"
+    elif spec.mode == "restart" and spec.max_nodes > 1:
+        feature = "restart mode on several nodes"
+    else:
+        return
+    raise UsageError(
+        f"this cluster is secured, but {feature} uses torch's own connections, which are not authenticated",
+        hint="if you trust the network and all users of these machines, add --trust-network on every node",
+    )
+
+
+def _default_secret(folder: JobFolder, key: Key | None) -> str:
+    if key is None or (folder.path / "secret").exists():  # a job from before `secure init` keeps its own
+        return folder.secret()
+    return key.for_job(key.secret, folder.name)
+
+
+def _autoscale(text: str) -> str:
+    """A deadline such as 6h counts from now."""
+    goal = scaling_goal.parse(text)
+    return scaling_goal.text_of(goal.by(time.time()) if goal else None)
+
+
+def plane_of(settings: Settings, home: Home, folder: JobFolder, meeting: Meeting | None) -> PlaneAt:
+    """Find where the job's control plane is: given, where the job's log lies already, `reknit up`, or its own."""
+    standalone = settings.torchrun.standalone
+    if meeting is not None:
+        return PlaneAt(folder=folder if meeting.may_host else None, standby=settings.control.standby, meeting=meeting)
+    if settings.control.nats:
+        if standalone:
+            raise UsageError("--standalone and --nats do not go together", hint="leave one of them out")
+        given = find_or_start_broker.given(settings.control.nats, settings.control.nats_replicas)
+        return PlaneAt(given, standby=settings.control.standby)
+    own = PlaneAt(folder=folder, host=settings.node.host, port=settings.control.port, standby=settings.control.standby)
+    if folder.controlled and not folder.holder().startswith(find_or_start_broker.READ):
+        return own  # another node of this machine takes part already
+    up = home.up.endpoint() if home.up.controlled else None
+    if standalone or up is None or find_or_start_broker.folder_of(home, folder) == folder:
+        _warn_of_loopback(settings)
+        return own
+    return PlaneAt(up, standby=settings.control.standby)
+
+
+def _warn_of_loopback(settings: Settings) -> None:
+    if settings.job.nnodes.most > 1 and is_loopback(settings.node.host or "127.0.0.1"):
+        output.note("the broker listens on 127.0.0.1: nodes on other machines need --host with an address of this one")

@@ -1,0 +1,213 @@
+"""Interprets torchrun's flags with torchrun's precedence. All functions are pure. See docs/torchrun-flags.md."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import re
+import signal
+from typing import Any
+
+from reknit.config import kinds
+from reknit.config.child_process_env import RankOptions
+from reknit.config.discovery.address import join
+from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
+from reknit.events import Mode
+from reknit.events.subjects import MAX_NAME
+from reknit.runtime.errors import UsageError
+
+_DEFAULT_PORT = 29400
+_JOIN_TIMEOUT = 600.0
+_NO_EFFECT = {
+    "monitor_interval": "reknit is notified as soon as a rank exits",
+    "start_method": "reknit starts every rank as its own program",
+    "event_log_handler": "use `reknit events` to read the job's events",
+    "logs_specs": "reknit always uses torchrun's default log layout",
+    "numa_binding": "reknit does not bind ranks to CPUs; run numactl with --no-python instead",
+}
+_CONF_KINDS: dict[str, kinds.Parse] = {
+    "join_timeout": kinds.number(0, above=True),
+    "timeout": kinds.number(0, above=True),
+    "last_call_timeout": kinds.number(0),
+    "is_host": lambda value: kinds.yes_or_no({"t": "1", "y": "1", "f": "0", "n": "0"}.get(value.lower(), value)),
+}
+_TORCHRUN_FLAGS = (
+    *(field.name.replace("_", "-") for field in dataclasses.fields(TorchrunSettings)),
+    *("nnodes", "nproc-per-node", "max-restarts", "local-addr", "shutdown-timeout"),
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rendezvous:
+    """The address at which the nodes of a job meet."""
+
+    host: str
+    port: int
+    is_host: bool | None = None  # Whether this node starts the broker. With None, the address decides.
+    timeout: float = _JOIN_TIMEOUT  # Seconds to wait for the broker.
+
+    def __str__(self) -> str:
+        return join(self.host, self.port)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Interpretation:
+    """What torchrun's flags mean for one ``reknit run`` command."""
+
+    job: str  # The job name from --job or --rdzv-id; empty if neither applies.
+    mode: Mode
+    module: bool
+    rendezvous: Rendezvous | None  # None if the job has one node, or finds its broker through reknit's own flags.
+    ranks: RankOptions
+    last_call: float
+    notes: tuple[str, ...]  # One line for each flag that was given and has no effect.
+
+
+def full_name(typed: str) -> str:
+    """Return the name of a flag. Like torchrun, accept underscores and unambiguous prefixes such as ``--nnode``."""
+    name = typed.replace("_", "-")
+    matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
+    is_exact = len(name) == 1 or name.replace("-", "_") in NAMES
+    return matches[0] if len(matches) == 1 and not is_exact else name
+
+
+def name_from(text: str, suffix: str = "") -> str:
+    """Derive a valid job name from any text. Without a suffix, different texts give different names."""
+    name = re.sub(r"[^A-Za-z0-9_-]", "-", text).lstrip("-_")
+    if not suffix and name == text and 0 < len(name) <= MAX_NAME:
+        return name
+    suffix = suffix or hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:6]
+    return f"{name.rstrip('-_')[: MAX_NAME - len(suffix) - 1] or 'job'}-{suffix}"
+
+
+def interpret(settings: Settings, *, unique_id: str) -> Interpretation:
+    """Interpret the settings. ``unique_id`` is the run ID in the cases where torchrun generates one."""
+    flags = settings.torchrun
+    no_python, module = flags.no_python and not flags.run_path, flags.module and not flags.run_path
+    if no_python and module:
+        raise UsageError("--no-python cannot be combined with --module", hint="remove one of the two flags")
+    conf, unknown_keys = _parse_conf(flags.rdzv_conf)
+    static = flags.rdzv_backend == "static" and not flags.standalone
+    address = _address(settings)
+    rdzv_id = "" if flags.standalone else flags.rdzv_id
+    single_node = settings.job.nnodes.most == 1
+    generates_id = flags.standalone or (
+        single_node and static and not (flags.rdzv_endpoint or settings.given("master_port"))
+    )
+    node_rank = flags.node_rank if static else -1
+    rendezvous = None
+    if address is not None and address[1] and not single_node and not settings.control.nats:
+        is_host = node_rank == 0 if node_rank >= 0 else conf.get("is_host")
+        rendezvous = Rendezvous(*address, is_host, conf.get("join_timeout", conf.get("timeout", _JOIN_TIMEOUT)))
+        if static:
+            node_rank = max(node_rank, 0)  # This is torchrun's default.
+    ranks = RankOptions(
+        run_id=rdzv_id or (unique_id if generates_id else "none"),
+        role=flags.role,
+        node_rank=node_rank,
+        master_port=address[1] if address is not None and single_node and static and not generates_id else 0,
+        no_python=no_python,
+        virtual_local_rank=flags.virtual_local_rank,
+        log_dir=flags.log_dir,
+        redirects=_parse_streams(flags.redirects),
+        tee=_parse_streams(flags.tee),
+        local_ranks_filter=tuple(map(int, kinds.several(flags.local_ranks_filter))),
+        duplicate_stdout_filters=_parse_filters(flags.duplicate_stdout_filters),
+        duplicate_stderr_filters=_parse_filters(flags.duplicate_stderr_filters),
+        stop_signals=_parse_signals(flags.signals_to_handle),
+        tf_config=settings.job.tf_config,
+    )
+    last_call = settings.job.last_call
+    return Interpretation(
+        job=settings.job.job or (name_from(rdzv_id) if rdzv_id else ""),
+        mode=_mode(settings, no_python=no_python),
+        module=module,
+        rendezvous=rendezvous,
+        ranks=ranks,
+        last_call=last_call if settings.given("last_call") else conf.get("last_call_timeout", last_call),
+        notes=_notes(settings, unknown_keys),
+    )
+
+
+def _mode(settings: Settings, *, no_python: bool) -> Mode:
+    restart_flag = "--no-python" if no_python else "--tf-config" if settings.job.tf_config else ""
+    if settings.job.ring and restart_flag:
+        raise UsageError(
+            f"--ring cannot be combined with {restart_flag}, which needs restart mode",
+            hint="remove one of the two flags",
+        )
+    return "ring" if settings.job.ring else "restart" if restart_flag else "undecided"
+
+
+def _address(settings: Settings) -> tuple[str, int] | None:
+    """Return torchrun's rendezvous address, or None if the command does not use one."""
+    flags = settings.torchrun
+    if flags.standalone:
+        return None
+    if flags.rdzv_endpoint or flags.rdzv_backend != "static":
+        return parse_endpoint(flags.rdzv_endpoint or "localhost")
+    # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet through the job's name.
+    is_default_node = settings.job.nnodes.least > 1 and not settings.job.job
+    if is_default_node or any(map(settings.given, ("node_rank", "master_addr", "master_port"))):
+        return flags.master_addr.strip("[]"), flags.master_port
+    return None
+
+
+def parse_endpoint(endpoint: str) -> tuple[str, int]:
+    """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``."""
+    match = re.fullmatch(r"(?:\[([\w.:]+)\]|([\w.:-]+?))(?::(\d{1,5}))?", endpoint.strip())
+    if match is None or int(match[3] or 0) > 65535 or (":" in (match[2] or "") and not match[3]):
+        raise UsageError(
+            f"invalid --rdzv-endpoint {endpoint.rpartition('@')[2]!r}: expected HOST or HOST:PORT",
+            hint="to use a NATS broker that is already running, give its address with --nats",
+        )
+    return match[1] or match[2], int(match[3] or _DEFAULT_PORT)
+
+
+def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the supported options of ``--rdzv-conf``, and the keys of all others."""
+    options, unknown = {}, []
+    for item in kinds.several(text):
+        key, value = (part.strip() for part in item.split("=", 1))
+        if key not in _CONF_KINDS:
+            unknown.append(key)
+            continue
+        try:
+            options[key] = _CONF_KINDS[key](value)
+        except kinds.Unfit as error:
+            raise UsageError(f"invalid --rdzv-conf: {key} {error}, not {value!r}") from None
+    return options, unknown
+
+
+def _parse_streams(text: str) -> dict[int, int]:
+    items = (item.rpartition(":") for item in text.split(","))
+    return {int(rank or -1): int(mask) for rank, _, mask in items if mask not in ("", "0")}
+
+
+def _parse_filters(text: str) -> tuple[str, ...]:
+    """Split a list at commas. Two commas stand for a literal comma."""
+    return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")) if text else ()
+
+
+def _parse_signals(text: str) -> tuple[int, ...]:
+    return tuple(dict.fromkeys(int(signal.Signals[name]) for name in (*kinds.several(text), "SIGTERM", "SIGINT")))
+
+
+def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
+    flags, reasons = settings.torchrun, dict(_NO_EFFECT)
+    master = ("master_addr", "master_port")
+    if flags.standalone:
+        overridden = ("rdzv_backend", "rdzv_endpoint", "rdzv_id", "node_rank", *master)
+        reasons |= dict.fromkeys(overridden, "--standalone overrides it")
+    elif flags.rdzv_backend != "static":
+        reasons |= dict.fromkeys(("node_rank", *master), "it applies only to --rdzv-backend static")
+        if flags.rdzv_backend != "c10d":
+            reasons["rdzv_backend"] = "reknit starts its own broker at --rdzv-endpoint, so that port must be free"
+    elif flags.rdzv_endpoint:
+        reasons |= dict.fromkeys(master, "--rdzv-endpoint overrides it")
+    if settings.control.nats and settings.job.nnodes.most > 1:
+        reasons |= dict.fromkeys(("rdzv_endpoint", *master), "the nodes meet at the broker of --nats")
+    notes = [f"{flag_of(name)} has no effect: {reason}" for name, reason in reasons.items() if settings.given(name)]
+    if unknown_conf_keys:
+        notes.append(f"--rdzv-conf {', '.join(unknown_conf_keys)} has no effect: reknit reads {', '.join(_CONF_KINDS)}")
+    return tuple(notes)

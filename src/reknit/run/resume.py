@@ -1,0 +1,75 @@
+"""Decides whether a command resumes the job's previous run. All functions are pure.
+
+The event log is lost with the machine that runs the broker. The launcher therefore stores a record of the latest run
+next to the job's checkpoints, and the decisions here use that record. They do not depend on the run's mode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from reknit.events import JobSubmitted
+from reknit.runtime.errors import UsageError
+
+from .lifecycle import RunLife, first_difference
+
+
+class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest run that was started in a job's checkpoint directory. The fields are those of ``JobSubmitted``."""
+
+    run: str
+    script: str
+    args: tuple[str, ...] = ()
+    slots: int = 0
+    init_from: str = ""
+    resume_run: str = ""
+    first_run: str = ""
+    completed: bool = False
+
+    @classmethod
+    def of(cls, spec: JobSubmitted) -> RunRecord:
+        """Return the record of a run that has not completed."""
+        return msgspec.convert(spec, cls, from_attributes=True)
+
+    @property
+    def runs(self) -> tuple[str, ...]:
+        """This run, followed by the run that it resumed, if any."""
+        return tuple(filter(None, (self.run, self.resume_run)))
+
+
+def is_outdated(life: RunLife, record: RunRecord | None) -> bool:
+    """Return True if a launcher with a different event log has started a run after the one in this event log."""
+    return record is not None and record.run != life.run
+
+
+def previous_run(life: RunLife, record: RunRecord | None) -> RunRecord | None:
+    """Return the job's latest run. The record takes precedence over the event log if they name different runs."""
+    if life.spec is None or is_outdated(life, record):
+        return record
+    completed = life.phase == "completed" or (record is not None and record.completed)
+    return msgspec.structs.replace(RunRecord.of(life.spec), completed=completed)
+
+
+def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]) -> str:
+    """Return the run that a command with ``--resume auto`` resumes; empty if it starts at step 0.
+
+    ``saved`` holds the IDs of the runs that have checkpoints.
+
+    Raises:
+        UsageError: If there is a run to resume, but it was started with a different command.
+    """
+    if previous is None or previous.completed:
+        return ""
+    run = next((run for run in previous.runs if run in saved), "")
+    theirs = msgspec.structs.replace(
+        command, script=previous.script, args=previous.args, slots=previous.slots, init_from=previous.init_from
+    )
+    if run and (difference := first_difference(theirs, command)):
+        raise UsageError(
+            f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different {difference}",
+            hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
+            "or choose another name with --job",
+        )
+    return run

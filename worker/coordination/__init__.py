@@ -1,1 +1,0 @@
-"""The ring's own thread: it follows the world, links the ring, and reduces step after step."""

@@ -1,0 +1,207 @@
+"""Horovod's collective operations. They are matched by the order of the calls, and their names are ignored."""
+
+# ruff: noqa: ARG001, PLR0917 - The signatures are Horovod's.
+
+from __future__ import annotations
+
+import enum
+import io
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from reknit.runtime.errors import UsageError
+
+from .process_group import rank, size
+
+T = TypeVar("T")
+
+
+class ReduceOp(enum.Enum):
+    """How an all-reduce combines the tensors of the ranks."""
+
+    AVERAGE = enum.auto()
+    SUM = enum.auto()
+    MIN = enum.auto()
+    MAX = enum.auto()
+    PRODUCT = enum.auto()
+    ADASUM = enum.auto()
+
+
+class _NoCompression:
+    @staticmethod
+    def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
+        return tensor, tensor.dtype
+
+    @staticmethod
+    def decompress(tensor: torch.Tensor, dtype: Any) -> torch.Tensor:
+        return tensor.to(dtype)
+
+
+class _Float16Compression(_NoCompression):
+    @staticmethod
+    def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
+        return tensor.half() if tensor.is_floating_point() else tensor, tensor.dtype
+
+
+class Compression:
+    """The data types in which an all-reduce can send floating-point tensors."""
+
+    none = _NoCompression
+    fp16 = _Float16Compression
+
+
+def torch_op(op: ReduceOp) -> Any:
+    """Return the operation of ``torch.distributed`` that implements ``op``.
+
+    Raises:
+        UsageError: If ``op`` is Adasum.
+    """
+    if op is ReduceOp.ADASUM:
+        raise UsageError(
+            "reknit.horovod does not implement Adasum",
+            hint="use op=hvd.Average, and scale the learning rate by hvd.size()",
+        )
+    return dist.ReduceOp.SUM if op is ReduceOp.AVERAGE else getattr(dist.ReduceOp, op.name)
+
+
+@torch.no_grad()
+def allreduce_(
+    tensor: torch.Tensor,
+    average: bool | None = None,
+    name: str | None = None,
+    op: ReduceOp | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> torch.Tensor:
+    """Reduce a tensor over all ranks in place, and return it. The default operation is the average."""
+    op = _select_op(average, op)
+    buffer = tensor.contiguous()
+    if prescale_factor != 1.0:
+        buffer.copy_(buffer * prescale_factor)
+    dist.all_reduce(buffer, torch_op(op))
+    if op is ReduceOp.AVERAGE:
+        buffer.div_(size(), rounding_mode=None if buffer.is_floating_point() or buffer.is_complex() else "floor")
+    if postscale_factor != 1.0:
+        buffer.copy_(buffer * postscale_factor)
+    return tensor.copy_(buffer)
+
+
+def allreduce(
+    tensor: torch.Tensor,
+    average: bool | None = None,
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: ReduceOp | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> torch.Tensor:
+    """Return the reduction of a tensor over all ranks. The gradient is reduced with the same operation."""
+
+    def reduce(value: torch.Tensor) -> torch.Tensor:
+        return allreduce_(value.clone(), average, name, op, prescale_factor, postscale_factor)
+
+    compressed, context = compression.compress(tensor)
+    result: torch.Tensor = compression.decompress(_differentiable(compressed, reduce, reduce), context)
+    return result
+
+
+def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
+    """Concatenate the tensors of all ranks along the first dimension, whose length may differ between ranks."""
+    tensor = torch.atleast_1d(tensor)
+    lengths = allreduce_(torch.tensor([len(tensor) * (one == rank()) for one in range(size())]), op=ReduceOp.SUM)
+    rows: list[int] = lengths.tolist()
+
+    def gather(value: torch.Tensor) -> torch.Tensor:
+        padded = value.new_zeros((max(rows), *value.shape[1:]))
+        padded[: len(value)] = value
+        parts = [torch.empty_like(padded) for _ in rows]
+        dist.all_gather(parts, padded)
+        return torch.cat([part[:length] for part, length in zip(parts, rows, strict=True)])
+
+    return _differentiable(tensor, gather, lambda grad: allreduce_(grad.clone()).split(rows)[rank()])
+
+
+@torch.no_grad()
+def broadcast_(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> torch.Tensor:
+    """Overwrite a tensor with the one of ``root_rank``, and return it."""
+    buffer = tensor.contiguous()
+    dist.broadcast(buffer, root_rank)
+    return tensor.copy_(buffer)
+
+
+def broadcast(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> torch.Tensor:
+    """Return the tensor of ``root_rank``. That rank receives the average of the gradients."""
+    return _differentiable(
+        tensor,
+        lambda value: broadcast_(value.clone(), root_rank),
+        lambda grad: allreduce_(grad.clone()) * (rank() == root_rank),
+    )
+
+
+def barrier() -> None:
+    """Wait until all ranks have called this function."""
+    allreduce_(torch.zeros(1))
+
+
+def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
+    """Return the picklable object of ``root_rank``."""
+    objects = [obj]
+    dist.broadcast_object_list(objects, root_rank)
+    return objects[0]
+
+
+def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
+    """Return the picklable objects of all ranks, in rank order."""
+    objects = [None] * size()
+    dist.all_gather_object(objects, obj)
+    return objects
+
+
+def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: int) -> None:
+    """Overwrite the tensors of a ``state_dict()``, ``named_parameters()`` or list with the ones of ``root_rank``."""
+    items: Iterable[Any] = sorted(params.items()) if isinstance(params, Mapping) else params
+    for item in items:
+        broadcast_(item[1] if isinstance(item, tuple) else item, root_rank)
+
+
+def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, model: object = None) -> None:
+    """Overwrite the state and the hyperparameters of an optimizer with the ones of ``root_rank``."""
+    stream = io.BytesIO()
+    if rank() == root_rank:
+        torch.save(optimizer.state_dict(), stream)
+    data = broadcast_object(stream.getvalue(), root_rank)
+    if rank() != root_rank:
+        # Without map_location, every rank would allocate memory on the GPU of the root rank.
+        optimizer.load_state_dict(torch.load(io.BytesIO(data), map_location="cpu", weights_only=True))
+
+
+class _Collective(torch.autograd.Function):
+    """Applies one function to a tensor in the forward pass, and another to its gradient in the backward pass."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        tensor: torch.Tensor,
+        forward: Callable[[torch.Tensor], torch.Tensor],
+        backward: Callable[[torch.Tensor], torch.Tensor],
+    ) -> torch.Tensor:
+        ctx.collective = backward
+        return forward(tensor)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+        return ctx.collective(grads[0]), None, None
+
+
+_differentiable: Callable[..., torch.Tensor] = _Collective.apply
+
+
+def _select_op(average: bool | None, op: ReduceOp | None) -> ReduceOp:
+    if op is None:
+        return ReduceOp.AVERAGE if average is None or average else ReduceOp.SUM
+    if average is not None:
+        raise ValueError("pass either op or average, not both")
+    return op

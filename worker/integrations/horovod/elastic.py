@@ -1,0 +1,186 @@
+"""The API of ``horovod.torch.elastic``. A commit is one iteration of a ``reknit.State`` loop."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import random
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
+from typing import Any, cast
+
+import torch
+from torch.utils.data import Sampler
+
+from reknit.runtime.errors import StateError, UsageError
+from reknit.worker.restart.resume.items import has_state_dict
+from reknit.worker.restart.resume.state import State
+
+from .collectives import broadcast_object, broadcast_optimizer_state, broadcast_parameters
+from .process_group import rank, size
+
+__all__ = ["ElasticSampler", "TorchState", "run"]
+
+
+class TorchState:
+    """Training state that returns to its latest commit after a failure. Each argument becomes an attribute.
+
+    The arguments can be anything that ``reknit.State`` accepts. Attributes that are added later are not saved.
+    """
+
+    def __init__(self, model: Any = None, optimizer: Any = None, **kwargs: Any) -> None:
+        items = {"model": model, "optimizer": optimizer, **kwargs}
+        self._names = list(items)
+        # For each completed call of an elastic function, `elastic_returned` records whether it returned a value.
+        self._state = State(snapshot_every=1, on_resize=self._note_resize, elastic_returned=[], **items)
+        self._commits: Iterator[int] | None = None
+        self._calls = 0
+        self._resized = False
+        self._reset_callbacks: list[Callable[[], object]] = []
+        self._copy(self._state, self)
+
+    def register_reset_callbacks(self, callbacks: Iterable[Callable[[], object]]) -> None:
+        """Register functions to call after a resume at another world size."""
+        self._reset_callbacks.extend(callbacks)
+
+    def commit(self) -> None:
+        """Take a snapshot. All ranks must call this method. It has no effect outside of an elastic function."""
+        if self._commits is not None:
+            self._copy(self, self._state)
+            next(self._commits)
+
+    def save(self) -> None:
+        """Take a snapshot, as :meth:`commit` does."""
+        self.commit()
+
+    def check_host_updates(self) -> None:
+        """Do nothing. A planned change of the world size takes effect at the next :meth:`commit`."""
+
+    def restore(self) -> None:
+        """Raise an error, because snapshots are restored only after a restart."""
+        raise UsageError(
+            "TorchState.restore() is not supported, because reknit restores a commit only after a restart",
+            hint="to undo steps, keep a copy of state_dict() and load it",
+        )
+
+    def reset(self) -> None:
+        """Do nothing. A subclass can override this method, which runs before the reset callbacks."""
+
+    def sync(self) -> None:
+        """Overwrite the state of all ranks with the state of rank 0."""
+        for name in self._names:
+            item = getattr(self, name)
+            if isinstance(item, torch.nn.Module):
+                broadcast_parameters(item.state_dict(), 0)
+            elif isinstance(item, torch.optim.Optimizer):
+                broadcast_optimizer_state(item, 0)
+            elif has_state_dict(item):
+                item.load_state_dict(broadcast_object(item.state_dict()))
+            else:
+                setattr(self, name, broadcast_object(item))
+
+    def _call(self, function: Callable[[], Any]) -> Any:
+        self.sync()  # A snapshot, if there is one, then replaces the result with each rank's own state.
+        if self._commits is not None:
+            return function()
+        self._calls += 1
+        self._copy(self, self._state)
+        commits = cast("Generator[int, None, None]", iter(self._state.loop(range(sys.maxsize))))
+        # The loop is closed and never exhausted, so a later failure also returns to the script's own latest commit.
+        with contextlib.closing(commits):
+            completed_earlier = next(commits, None) is None
+            self._copy(self._state, self)
+            if completed_earlier:
+                self._check_result_is_known()
+                return None
+            if self._resized:
+                self._apply_resize()
+            self._commits = commits
+            try:
+                result = function()
+            finally:
+                self._commits = None
+        self._state.elastic_returned.append(result is not None)
+        return result
+
+    def _check_result_is_known(self) -> None:
+        if any(self._state.elastic_returned[self._calls - 1 : self._calls]):
+            raise StateError(
+                "cannot resume: an earlier call of an elastic function returned a value, which was not saved",
+                hint="store the value in the TorchState instead of returning it",
+            )
+
+    def _note_resize(self, _old: int, _new: int) -> None:
+        self._resized = True
+
+    def _apply_resize(self) -> None:
+        self._resized = False
+        self.reset()
+        for callback in self._reset_callbacks:
+            callback()
+        self.sync()
+
+    def _copy(self, source: object, target: object) -> None:
+        for name in self._names:
+            setattr(target, name, getattr(source, name))
+
+
+def run(func: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorate a training function whose first argument is a :class:`TorchState`.
+
+    The function starts with the state of rank 0, or with the latest commit after a restart.
+    """
+
+    @functools.wraps(func)
+    def elastic_function(state: TorchState, *args: Any, **kwargs: Any) -> Any:
+        return state._call(lambda: func(state, *args, **kwargs))  # noqa: SLF001
+
+    return elastic_function
+
+
+class ElasticSampler(Sampler[int]):
+    """A sampler that divides the unprocessed samples of an epoch among the current ranks.
+
+    Pass it to :class:`TorchState`, call :meth:`record_batch` after each step, and call :meth:`set_epoch` at the end of
+    each epoch.
+    """
+
+    def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0) -> None:
+        self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
+        self.set_epoch(0)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Start an epoch, in which no sample has been processed."""
+        self.load_state_dict({"epoch": epoch, "processed_num": 0})
+
+    def record_batch(self, batch_idx: int, batch_size: int) -> None:  # noqa: ARG002
+        """Record that every rank has processed ``batch_size`` more samples."""
+        self.processed_num += batch_size * self.num_replicas
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the epoch and the number of samples that all ranks together have processed in it."""
+        return {"epoch": self.epoch, "processed_num": self.processed_num}
+
+    def load_state_dict(self, state_dict: dict[str, int]) -> None:
+        """Continue at a saved position."""
+        self.epoch: int = state_dict["epoch"]
+        self.processed_num: int = state_dict["processed_num"]
+        self.reset()
+
+    def reset(self) -> None:
+        """Divide the unprocessed samples among the ranks. Samples are repeated to give all ranks the same number."""
+        self.rank, self.num_replicas = rank(), size()
+        order = list(range(len(self.dataset)))
+        if self.shuffle:
+            random.Random(self.seed + self.epoch).shuffle(order)
+        remaining = order[self.processed_num :]
+        self.total_size = len(remaining) + -len(remaining) % self.num_replicas
+        self.indices = list(itertools.islice(itertools.cycle(remaining), self.rank, self.total_size, self.num_replicas))
+        self.num_samples = len(self.indices)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.indices)
+
+    def __len__(self) -> int:
+        return self.num_samples

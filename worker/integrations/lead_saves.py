@@ -1,0 +1,164 @@
+"""Takeover of a Trainer's checkpoint: if the main process dies before it has saved, its successor saves instead.
+
+The other workers wait at the same point of the script until the event log reports that the checkpoint is on disk.
+They cannot continue earlier, because the next step overwrites the weights that the checkpoint must contain.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+
+import psutil
+
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.events import CheckpointRestored, TrainerSaveProgress
+from reknit.runtime.errors import UsageError
+from reknit.worker.process import script_misuse
+from reknit.worker.training import once_per_machine
+from reknit.worker.training.evaluation.score_exchange import beginning
+from reknit.worker.training.session import Session
+from reknit.worker.training.training_loop import Run
+
+_POLL_SECONDS = 0.05
+_START_TIMEOUT = 60.0
+"""Seconds to wait for the main process to start the same save. It may never do so if saves depend on a clock."""
+
+
+class _SaveLog:
+    """Publishes and receives the progress of the saves of one run."""
+
+    def __init__(self, bus: BusThread, run: Run) -> None:
+        self._bus, self._run = bus, run
+        self._lock = threading.Lock()
+        self._events: list[TrainerSaveProgress] = []
+        self._restores: list[CheckpointRestored] = []
+        start, _ = beginning(bus, run.context.job, run.context.run, run.raise_if_over)
+        bus.follow(self._receive, job=run.context.job, areas=("checkpoint",), from_seq=start)
+
+    def publish(self, save: str, step: int, *, finished: bool) -> None:
+        generation, _ = self._run.world()
+        context = self._run.context
+        event = TrainerSaveProgress(
+            run=context.run, save=save, step=step, worker=context.worker, generation=generation, finished=finished
+        )
+        self._bus.post(context.job, event)
+
+    def has(self, save: str, *, finished: bool) -> bool:
+        """Return whether a worker has started the save or, with `finished`, has finished it."""
+        with self._lock:
+            return any(
+                event.save == save and event.finished == finished and not self._rolled_back(event)
+                for event in self._events
+            )
+
+    def discard_before(self, step: int) -> None:
+        with self._lock:
+            self._events = [event for event in self._events if event.step >= step]
+
+    def _rolled_back(self, event: TrainerSaveProgress) -> bool:
+        return any(event.generation < restore.generation and event.step >= restore.step for restore in self._restores)
+
+    def _receive(self, received: Received) -> None:
+        event = received.event
+        with self._lock:
+            if isinstance(event, TrainerSaveProgress) and event.run == self._run.context.run:
+                self._events.append(event)
+            elif isinstance(event, CheckpointRestored) and event.run == self._run.context.run:
+                self._restores.append(event)
+
+
+class LeadSaves:
+    """Coordinates the workers so that one of them writes each checkpoint of a Trainer.
+
+    Args:
+        session: The worker's session. Without a session, no worker waits and no worker takes over.
+    """
+
+    def __init__(self, session: Session | None = None) -> None:
+        self._session = session
+        self._log: _SaveLog | None = None
+        self._position = ""
+        self._saves_at_position = 0
+        self._waits = True
+
+    def save(self, write: Callable[[], object], *, lead: bool) -> bool:
+        """Call `write` in one worker, and return whether this worker called it.
+
+        Args:
+            write: Writes the checkpoint.
+            lead: Whether this worker writes when the workers cannot coordinate, for example outside the training loop.
+        """
+        session = self._session
+        # A save inside an exception handler happens in this worker only.
+        if session and session.bus and session.running and not session.running.over and not sys.exception():
+            identity = self._identify(session.running)
+            if identity is not None:
+                self._log = self._log or _SaveLog(session.bus, session.running)
+                return self._save_once(write, session, self._log, *identity)
+        if lead:
+            write()
+        return lead
+
+    def _identify(self, run: Run) -> tuple[str, int] | None:
+        """Return the ID and step of the next save, which are equal in all workers, or None if there is no such ID."""
+        try:
+            place = run.place()
+        except UsageError:  # The script is before the first step or inside a micro-batch.
+            return None
+        position = f"{place.stage}/{place.step}/{place.chain:016x}"
+        self._saves_at_position = self._saves_at_position + 1 if position == self._position else 0
+        self._position = position
+        return f"{position}/{self._saves_at_position}", place.step
+
+    def _save_once(self, write: Callable[[], object], session: Session, log: _SaveLog, save: str, step: int) -> bool:
+        run = session.running
+        assert run is not None
+        log.discard_before(step)
+        deadline = time.monotonic() + _START_TIMEOUT
+        while not log.has(save, finished=True):
+            if session.lead == session.context.worker:
+                run.measuring(())  # Heartbeats report that this worker is busy and is not waiting for other workers.
+                log.publish(save, step, finished=False)
+                write()
+                log.publish(save, step, finished=True)
+                return True
+            if not self._waits:
+                break
+            if time.monotonic() > deadline and not log.has(save, finished=False):
+                self._waits = False
+                script_misuse.tell(
+                    "saves apart",
+                    "the main process did not start a checkpoint that this worker expected, so checkpoint takeover is "
+                    "now disabled. Save by steps or epochs instead of by time",
+                )
+            run.raise_if_over()
+            run.shared.enter("reduce")  # Heartbeats report a wait, so that a hung main process is detected.
+            time.sleep(_POLL_SECONDS)
+        return False
+
+
+class BehindTheRing:
+    """When the run is over there is no bus to wait on; workers of the lead's node can still wait for what it saves."""
+
+    def __init__(self, session: Session) -> None:
+        context, world = session.context, session.running.shared.world if session.running else None
+        members = world.members if world is not None and not context.alone else ()
+        self._lead = next((one.pid for one in members if (one.worker, one.node) == (session.lead, context.node)), 0)
+        self._run = f"{context.job}/{context.run}"
+        self._counts: Counter[str] = Counter()
+
+    def saved(self, path: str) -> None:
+        """This worker is past the call that saves there; returns when the lead is, too, or has ended."""
+        self._counts[path] += 1
+        name = f"saved {path} {self._counts[path]}"
+        if self._lead == os.getpid():
+            with once_per_machine.once(name, self._run):
+                return
+        while self._lead and psutil.pid_exists(self._lead) and not once_per_machine.is_done(name, self._run):
+            time.sleep(_POLL_SECONDS)

@@ -1,0 +1,319 @@
+"""Persists snapshots as checkpoints, in the format that ring mode uses.
+
+The flat bytes of a checkpoint are the parts of a snapshot, each padded to whole chunks. Every rank writes its own
+chunks in the background, and rank 0 commits the manifest. None of this needs the broker.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import mmap
+import os
+import queue
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.delete import remove_directory, tidy
+from reknit.checkpoint.formats.model_config import config_files, is_parallel
+from reknit.checkpoint.local_copies import list_checkpoints, note_uploaded
+from reknit.checkpoint.manifest import INDEX_NUMBER, MANIFEST, Manifest, StoredFile, parse_directory, run_of, verify
+from reknit.checkpoint.newest import candidates, newest
+from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.restore import read_index
+from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.tensor_layout import Entry, Layout, chunk_count
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import CheckpointError, ReknitError, WireError
+from reknit.worker.restart import channel
+from reknit.worker.state.chunk_writer import CHUNK_BYTES, Writer
+from reknit.worker.state.snapshot import Snapshot
+
+from .group import Group
+from .items import Items, local
+from .memory import Written
+from .snapshot_format import LOOPS, Description, Part
+
+_CHUNKS_PER_PART = 4  # At least, so that padding adds little to a small state.
+
+
+class _Parts(msgspec.Struct, frozen=True):
+    """Where the parts are in the flat bytes. It is stored in the checkpoint's index."""
+
+    parts: list[Part]
+    offsets: list[int]
+
+
+@dataclasses.dataclass(slots=True)
+class _Pending:
+    """A checkpoint that is being written."""
+
+    checkpoint: str
+    part: Part
+    finite: bool
+    missing: int  # Files of this rank.
+    began: float = dataclasses.field(default_factory=time.monotonic)
+    files: list[StoredFile] = dataclasses.field(default_factory=list)
+    error: str = ""
+
+
+class Checkpoints:
+    """The checkpoints of one run. All methods except :meth:`is_writing` and :meth:`latest` are collective."""
+
+    def __init__(self, group: Group, agent: socket.socket, context: WorkerContext) -> None:
+        self._group, self._agent, self._context = group, agent, context
+        self._results: queue.SimpleQueue[CheckpointWritten | CheckpointFailed] = queue.SimpleQueue()
+        self._writer = Writer(
+            f"rank{group.rank}",
+            job=context.job,
+            checkpoint_dir=context.checkpoint_dir,
+            post=self._results.put,
+            keep=context.checkpoint_keep,
+            upload_limit=context.upload_limit * 2**20 / int(os.environ["LOCAL_WORLD_SIZE"]),
+        )
+        self._pending: _Pending | None = None
+        self._parent = ""
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether a checkpoint has been started and not finished. It is the same on all ranks."""
+        return self._pending is not None
+
+    def latest(self) -> Manifest | None:
+        """Return the manifest of the latest checkpoint that this run may resume from, without reading its files."""
+        context = self._context
+        listed = list_checkpoints(context.checkpoint_dir, context.job, patience=0.0)
+        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        manifest = next((item.manifest for item in usable if not item.problem), None)
+        self._parent = manifest.checkpoint if manifest is not None else ""
+        return manifest
+
+    def open_latest(self) -> _CheckpointSource | None:
+        """Return the latest intact checkpoint, or ``None`` if there is no checkpoint at all.
+
+        Raises:
+            CheckpointError: If all checkpoints are damaged, or the ranks do not find the same one.
+        """
+        context = self._context
+        source, skipped = newest(
+            context.checkpoint_dir,
+            context.job,
+            _CheckpointSource,
+            run=context.run,
+            resume=context.resume,
+            after=context.resume_run,
+        )
+        for reason in skipped:
+            self._group.report(f"warning: skipped a checkpoint: {reason}")
+        self._parent = source.manifest.checkpoint if source is not None else ""
+        if len(set(self._group.all_gather(self._parent, str))) > 1:
+            raise CheckpointError(
+                f"the ranks find different checkpoints in {context.checkpoint_dir}",
+                hint="use a --checkpoint-dir that all nodes share, or an object store",
+            )
+        return source
+
+    def start(self, written: Written, items: Items) -> None:
+        """Copy this rank's part, and start to write it in the background."""
+        self.finish()
+        gathered = self._group.all_gather((written.part, written.description), tuple[Part, Description])
+        parts = [part for part, _ in gathered]
+        pages = chunk_count(max(part.size for part in parts), _CHUNKS_PER_PART * mmap.PAGESIZE)
+        chunk_bytes = self._writer.chunk_bytes = min(CHUNK_BYTES, pages * mmap.PAGESIZE)
+        first_chunks = [0, *itertools.accumulate(chunk_count(part.size, chunk_bytes) for part in parts)]
+        *offsets, total = (chunk * chunk_bytes for chunk in first_chunks)
+        rank = self._group.rank
+        chunks = [*([INDEX_NUMBER] if rank == 0 else []), *range(first_chunks[rank], first_chunks[rank + 1])]
+        memory = _sparse_memory(total)
+        memory[offsets[rank] : offsets[rank] + written.part.size] = written.memory
+        layout = _layout([description for _, description in gathered], offsets, total, items)
+        generation, number = written.part.snapshot
+        snapshot = Snapshot(
+            written.part.step, 0, generation, layout, memory, msgpack_codec.encode(_Parts(parts, offsets))
+        )
+        finite = all(bool(local(one).isfinite().all()) for one in items.parameters() if one.dtype.itemsize > 1)
+        self._pending = _Pending(f"{self._context.run}-g{generation}n{number}", written.part, finite, len(chunks))
+        self._writer.write(snapshot, self._pending.checkpoint, chunks)
+
+    def is_writing(self, *, wait: bool = False) -> bool:
+        """Return whether this rank still has files to write."""
+        pending = self._pending
+        while pending is not None and pending.missing and not pending.error:
+            try:
+                result = self._results.get(block=wait)
+            except queue.Empty:
+                return True
+            if isinstance(result, CheckpointFailed):
+                pending.error = result.reason
+            elif not result.waits:
+                pending.files.append(StoredFile(result.chunk, result.file, result.bytes, result.hash, result.worker))
+                pending.missing -= 1
+        return False
+
+    def finish(self) -> bool:
+        """Wait for the pending checkpoint and commit it. A failure is reported, and training continues.
+
+        Returns:
+            Whether this rank has committed a checkpoint, which only rank 0 does.
+        """
+        self.is_writing(wait=True)
+        pending, self._pending = self._pending, None
+        if pending is None:
+            return False
+        outcomes = self._group.all_gather(
+            (pending.files, pending.finite, pending.error), tuple[list[StoredFile], bool, str]
+        )
+        if os.environ["LOCAL_RANK"] == "0":  # On each node, in case the directory is not shared.
+            with suppress(OSError, ReknitError):
+                self._remove_uncommitted(pending.part.step)
+        if self._group.rank != 0:
+            return False
+        error = next((error for *_, error in outcomes if error), "")
+        if not error:
+            files = sorted((file for files, *_ in outcomes for file in files), key=lambda file: file.number)
+            try:
+                self._commit(pending, files, finite=all(finite for _, finite, _ in outcomes))
+            except ReknitError as failure:
+                error = f"{failure}; {failure.hint}" if failure.hint else str(failure)
+            except OSError as failure:
+                error = str(failure)
+        if error:
+            self._group.report(f"warning: failed to write the checkpoint of step {pending.part.step}: {error}")
+            failed = CheckpointFailed(checkpoint=pending.checkpoint, reason=error, step=pending.part.step)
+            channel.send(self._agent, channel.CheckpointEnded(failed))
+        return not error
+
+    def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
+        context, (index, *chunks) = self._context, files
+        root = folder_at(context.checkpoint_dir)
+        draft = Manifest(
+            checkpoint=pending.checkpoint,
+            number=0,
+            job=context.job,
+            run=context.run,
+            step=pending.part.step,
+            index=index,
+            chunks=tuple(chunks),
+            generation=pending.part.snapshot[0],
+            parent=self._parent,
+            workers=self._group.size,
+            bytes=sum(file.bytes for file in files),
+            finite=finite,
+        )
+        manifest = commit(root, draft)
+        if is_address(context.checkpoint_dir):
+            with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
+                note_uploaded(context.checkpoint_dir, manifest)
+        self._parent = manifest.checkpoint
+        committed = CheckpointCommitted(
+            checkpoint=manifest.checkpoint,
+            step=manifest.step,
+            path=str(root / context.job / manifest.directory),
+            bytes=manifest.bytes,
+            seconds=time.monotonic() - pending.began,
+            parent=manifest.parent,
+        )
+        channel.send(self._agent, channel.CheckpointEnded(committed))
+
+    def _remove_uncommitted(self, before_step: int) -> None:
+        """Remove what failed or interrupted checkpoints of this run left behind."""
+        for path in (folder_at(self._context.checkpoint_dir) / self._context.job).iterdir():
+            step, checkpoint = parse_directory(path.name) or (0, "")
+            if run_of(checkpoint) == self._context.run and step < before_step and not (path / MANIFEST).exists():
+                tidy(path, frozenset())
+                remove_directory(path)
+
+
+class _CheckpointSource:
+    """Reads ranges of a checkpoint's parts from its chunk files."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.manifest = verify(path)
+        _, index = read_index(path)
+        try:
+            stored: _Parts = msgpack_codec.decode(index.script, _Parts)
+        except WireError:
+            raise CheckpointError(f"{path.name} was written in ring mode, and State cannot resume from it") from None
+        self.parts: Sequence[Part] = stored.parts
+        self._offsets = stored.offsets
+        self._chunk_bytes = index.chunk_bytes
+
+    def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
+        data, done = np.empty(size, np.uint8), 0
+        while done < size:
+            chunk, within = divmod(self._offsets[rank] + offset + done, self._chunk_bytes)
+            count = min(size - done, self._chunk_bytes - within)
+            with (self._path / self.manifest.chunks[chunk].file).open("rb") as file:
+                file.seek(within - self._chunk_bytes, os.SEEK_END)  # A header precedes the chunk.
+                file.readinto(data[done : done + count].data)
+            done += count
+        return data
+
+    def close(self) -> None:
+        """Do nothing, because no file stays open."""
+
+
+def _sparse_memory(size: int) -> memoryview:
+    """Return zeroed memory of which only the pages that are written count against the machine's limit."""
+    descriptor = os.memfd_create("reknit-checkpoint")
+    try:
+        os.ftruncate(descriptor, size)
+        return memoryview(mmap.mmap(descriptor, size))
+    finally:
+        os.close(descriptor)
+
+
+def _layout(descriptions: Sequence[Description], offsets: Sequence[int], total: int, items: Items) -> Layout:
+    """Describe rank 0's items, with whole tensors in place of shards, for ``reknit.load`` and for exports."""
+    shards: dict[str, dict[Any, Any]] = {stored.path: {} for stored in descriptions[0].tensors}
+    for rank, description in enumerate(descriptions):
+        for stored in description.tensors:
+            if stored.path in shards and (rank == 0 or stored.sharded_like):
+                entry = Entry(
+                    stored.path, stored.dtype, stored.shape, offsets[stored.owner] + stored.offset, stored.size
+                )
+                shards[stored.path].setdefault((stored.global_offset, stored.shape), entry)
+    entries = sorted({e for one in shards.values() for e in one.values()}, key=lambda e: (e.offset, e.size, e.path))
+    numbers = {entry: number for number, entry in enumerate(entries)}
+    modules = items.modules()
+    places, objects = _places_and_objects(descriptions[0].items)
+    skeleton = {
+        "tensors": [
+            [stored.global_shape, [[numbers[entry], at] for (at, _), entry in shards[stored.path].items()]]
+            for stored in descriptions[0].tensors
+        ],
+        "places": places,
+        "objects": objects,
+        "parallel": [name for name, module in modules.items() if is_parallel(module)],
+        "configurations": {name: config_files(module) for name, module in modules.items()},
+    }
+    return Layout(entries=tuple(entries), skeleton=msgpack_codec.pack(skeleton), total=total)
+
+
+def _places_and_objects(items: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Convert encoded items to the two tables that ``checkpoint/formats/state_dicts.py`` reads."""
+    places, objects = [], {}
+    for name, (kind, coded, *_) in items.items():
+        if kind == "module":
+            pairs = coded[2:] if coded[0] == "o" else coded[1:]
+            objects[name] = ["d"]
+            for key, value in zip(pairs[::2], pairs[1::2], strict=True):
+                if isinstance(value, list) and value[0] == "T":
+                    places.append([f"{name}.{key}", "parameter", value[1]])
+                else:
+                    objects[name] += [key.removesuffix("_extra_state").removesuffix("."), value]
+        elif name != LOOPS:
+            objects[name] = coded
+    return places, objects

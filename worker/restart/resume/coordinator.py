@@ -1,0 +1,246 @@
+"""Takes snapshots and checkpoints at step boundaries, and selects the state to resume from."""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime import log
+from reknit.runtime.errors import StoreUnreachable, UsageError
+from reknit.runtime.wording import counted
+from reknit.worker.restart import channel
+
+from . import schedule
+from .checkpoints import Checkpoints
+from .group import Group
+from .items import Items
+from .memory import MemorySnapshots
+from .saved import Saved
+from .snapshot_format import LOOPS, Copy, Part, choose, complete_snapshots
+from .verification import Comparison, verdict
+
+Locate = Callable[[], tuple[bytes, Any]]
+"""Returns the encoded position of the loops, and the plain values that belong to it."""
+
+_DEFAULT_CHECKPOINT_SECONDS = 300.0
+_log = log.get("state")
+
+
+class Coordinator:
+    """The part of ``State`` that runs only under ``reknit run``. All public methods are collective.
+
+    Args:
+        items: The declared items.
+        agent: The channel to the agent.
+        snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
+        ordered_reduction: Whether gradients are added in rank order.
+    """
+
+    def __init__(self, items: Items, agent: socket.socket, *, snapshot_every: int, ordered_reduction: bool) -> None:
+        self._items, self._agent, self._ordered_reduction = items, agent, ordered_reduction
+        self._context = from_env(WORKER, WorkerContext)
+        self.group = Group()
+        channel.send(agent, channel.Attach())
+        attached, _ = channel.receive(agent)
+        assert isinstance(attached, channel.Attached)
+        seconds = attached.checkpoint_seconds or (0.0 if attached.checkpoint_steps else _DEFAULT_CHECKPOINT_SECONDS)
+        self._intervals = schedule.Intervals(snapshot_every, attached.checkpoint_steps, seconds)
+        self._memory = MemorySnapshots(self.group, agent, attached, self._context)
+        self._checkpoints = Checkpoints(self.group, agent, self._context)
+        self._step = self._snapshot_step = self._checkpoint_step = self._meeting_step = self._next_meeting = 0
+        self._snapshot_at = self._checkpoint_at = self._meeting_at = time.monotonic()
+        self._snapshot_seconds = self._digest_seconds = 0.0
+        self._digest_interval = 1
+        self._comparison = Comparison({})
+        self._verdict_step = 0
+        self._stop: channel.StopRequested | None = None
+        self._stopped = False
+
+    def find_saved(self) -> Saved | None:
+        """Return the state to resume from, or ``None`` if the run starts from the beginning."""
+        complete = complete_snapshots(self._memory.copies)
+        if complete and not self._checkpoint_is_newer(complete[max(complete)][0].part):
+            chosen = choose(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps))
+            return self._from_memory(complete[chosen])
+        source = self._checkpoints.open_latest()
+        if source is None:
+            if self._memory.copies:
+                self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
+            self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
+            return None
+        saved = self._resume(Saved(source, self.group.rank, self.group.size))
+        self.group.report(f"resuming after step {saved.step} from checkpoint {source.manifest.directory}")
+        self.group.report("resume not compared: a checkpoint has no record of later steps")
+        return saved
+
+    def set_looping(self, *, looping: bool) -> None:
+        """Tell the agent whether the script is in a loop, where it can answer a request to stop. Not collective."""
+        with suppress(OSError):
+            channel.send(self._agent, channel.Looping(looping and not self._stopped))
+
+    def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
+        """Count a step, and do what is due after it.
+
+        Args:
+            locate: Describes the position of the loops.
+            first: Whether the step is the first of its loop. Its duration may differ from that of earlier steps.
+            resumable: Whether the script can return to this position. If not, a snapshot is postponed.
+        """
+        if self._stopped:
+            return
+        self._step += 1
+        self._record_step()
+        if self._step == self._verdict_step:
+            self._report_verdict()
+        if first or self._step >= self._next_meeting:
+            self._meet(locate, postpone=not resumable)
+
+    def loop_ended(self, locate: Locate) -> None:
+        """Write and commit a checkpoint, because an outermost loop has run to its end."""
+        if self._stopped:
+            return
+        self._measure(postpone=True)
+        if self._step < self._verdict_step:
+            self._report_verdict()
+        self._snapshot(locate, checkpoint=True, loop_ended=True)
+        self._finish_saving()
+
+    def _checkpoint_is_newer(self, part: Part) -> bool:
+        """Return whether a checkpoint is newer than a snapshot, which can come from a node that was a spare."""
+        latest = None
+        if self.group.rank == 0:
+            with suppress(StoreUnreachable):
+                latest = self._checkpoints.latest()
+        newer = (
+            latest is not None
+            and latest.run == self._context.run
+            and (latest.generation, latest.step) > (part.snapshot[0], part.step)
+        )
+        return bool(self.group.maximum([newer])[0])
+
+    def _from_memory(self, copies: list[Copy]) -> Saved:
+        part = copies[0].part
+        saved = self._resume(Saved(self._memory.source(copies), self.group.rank, self.group.size))
+        reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
+        repeated = counted(reached - saved.step, "completed step")
+        self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
+        if saved.resized:
+            self.group.report("resume not compared: the world size has changed")
+        elif any(copy.digests for copy in copies):
+            self._comparison = Comparison(dict(copies[self.group.rank].digests))
+            self._verdict_step = max(step for copy in copies for step in copy.digests)
+        else:
+            self.group.report("resume not compared: no recorded step is repeated")
+        return saved
+
+    def _resume(self, saved: Saved) -> Saved:
+        self._step = self._snapshot_step = self._checkpoint_step = self._meeting_step = saved.step
+        return saved
+
+    def _record_step(self) -> None:
+        # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
+        due = (self._step - self._snapshot_step - 1) % self._digest_interval == 0
+        expected = self._step in self._comparison.expected
+        digest = None
+        if due or expected:
+            began = time.monotonic()
+            digest = self._items.weights_digest()
+            self._digest_seconds = time.monotonic() - began
+        if expected:
+            self._comparison.add(self._step, digest)
+        self._memory.record(self._step, digest)
+
+    def _report_verdict(self) -> None:
+        self._verdict_step = 0
+        message = verdict(
+            self.group.all_gather(self._comparison, Comparison),
+            deterministic_kernels=self._items.accelerator() is None or torch.are_deterministic_algorithms_enabled(),
+            ordered_reduction=self._ordered_reduction,
+        )
+        self.group.report(message)
+
+    def _measure(self, *, postpone: bool) -> schedule.Measurements:
+        """Return the maximum of all ranks' measurements."""
+        with suppress(BlockingIOError):
+            message, _ = channel.receive(self._agent, wait=False)
+            assert isinstance(message, channel.StopRequested)
+            self._stop = message
+        now = time.monotonic()
+        ours = schedule.Measurements(
+            step=self._step,
+            negated_step=-self._step,
+            postpone=postpone,
+            stop_requested=self._stop is not None,
+            writing=self._checkpoints.is_writing(),
+            step_seconds=(now - self._meeting_at) / max(1, self._step - self._meeting_step),
+            snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
+            digest_seconds=self._digest_seconds,
+            since_snapshot=now - self._snapshot_at,
+            since_checkpoint=now - self._checkpoint_at,
+        )
+        measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
+        if measured.step != -measured.negated_step:
+            raise UsageError(
+                f"the ranks have completed between {-measured.negated_step:.0f} and {measured.step:.0f} iterations "
+                "of state.loop(), but all ranks must run the same iterations",
+                hint="give each rank the same number of batches, and do not wrap loops that only some ranks run",
+            )
+        return measured
+
+    def _meet(self, locate: Locate, *, postpone: bool) -> None:
+        measured = self._measure(postpone=postpone)
+        if self._checkpoints.has_pending and not measured.writing:
+            self._checkpoints.finish()
+        plan = schedule.plan(
+            self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
+        )
+        self._digest_interval = plan.digest_interval
+        if plan.snapshot:
+            self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop)
+        if plan.stop:
+            self._wait_for_signal()
+        self._meeting_step, self._meeting_at, self._next_meeting = self._step, time.monotonic(), plan.next_meeting
+
+    def _snapshot(self, locate: Locate, *, checkpoint: bool, planned: bool = False, loop_ended: bool = False) -> None:
+        began = time.monotonic()
+        position, values = locate()
+        header = Part(
+            step=self._step,
+            rank=self.group.rank,
+            world_size=self.group.size,
+            seconds_since_previous=began - self._snapshot_at,
+            planned=planned,
+            loop_ended=loop_ended,
+        )
+        leaving = self._stop is not None and self._stop.leaving
+        written = self._memory.write(self._items.capture({LOOPS: values}), position, header, leaving=leaving)
+        self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
+        self._snapshot_seconds = self._snapshot_at - began
+        _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
+        if checkpoint:
+            self._checkpoints.start(written, self._items)
+            self._checkpoint_step, self._checkpoint_at = self._step, time.monotonic()
+
+    def _finish_saving(self, message: str = "") -> None:
+        self._memory.wait_for_replication()
+        if self._checkpoints.finish() and message:
+            self.group.report(message)
+        # No rank may exit before rank 0 has committed. A rank that leaves this barrier first can break it for others.
+        with suppress(RuntimeError):
+            self.group.maximum([0.0])
+
+    def _wait_for_signal(self) -> None:
+        """Finish saving, then let the agent send its stop signal. A script that handles the signal continues."""
+        self._finish_saving(f"saved step {self._step} before stopping")
+        self._stopped = True
+        channel.planned_stop.set()
+        channel.send(self._agent, channel.ReadyToStop())
+        while not isinstance(channel.receive(self._agent)[0], channel.SignalSent):
+            pass

@@ -1,0 +1,67 @@
+"""The collectives with which the ranks coordinate snapshots."""
+
+from __future__ import annotations
+
+import datetime
+import os
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import UsageError
+from reknit.worker.restart._compat import default_group_timeout
+
+_MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
+
+
+class Group:
+    """All ranks, on a gloo group of their own, so that these collectives never interleave with the script's.
+
+    Raises:
+        UsageError: If there are several ranks and the script has not initialized a process group.
+    """
+
+    def __init__(self) -> None:
+        initialized = dist.is_initialized()
+        if not initialized and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+            raise UsageError(
+                "State needs a process group to keep the snapshots of several ranks consistent",
+                hint="call torch.distributed.init_process_group() before the first state.loop()",
+            )
+        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if initialized else (0, 1)
+        self._group: Any = None
+        if self.size > 1:
+            timeout = max(default_group_timeout() or _MIN_TIMEOUT, _MIN_TIMEOUT)
+            self._group = dist.new_group(backend="gloo", timeout=timeout)
+
+    def maximum(self, values: Sequence[float]) -> list[float]:
+        """Return the elementwise maximum over all ranks."""
+        tensor = torch.tensor(values, dtype=torch.float64, device="cpu")
+        if self.size > 1:
+            dist.all_reduce(tensor, dist.ReduceOp.MAX, group=self._group)
+        return tensor.tolist()
+
+    def all_gather(self, value: object, kind: Any) -> list[Any]:
+        """Return each rank's ``value``, which must be of the type ``kind``. Values travel as msgpack, not pickle."""
+        if self.size == 1:
+            return [value]
+        data = msgpack_codec.encode(value)
+        sizes = [int(size) for size in self.maximum([len(data) * (rank == self.rank) for rank in range(self.size)])]
+        ours = torch.frombuffer(bytearray(data.ljust(max(sizes))), dtype=torch.uint8)
+        gathered = [torch.empty_like(ours) for _ in sizes]
+        dist.all_gather(gathered, ours, group=self._group)
+        return [msgpack_codec.decode(one[:size].numpy().data, kind) for one, size in zip(gathered, sizes, strict=True)]
+
+    def report(self, message: str) -> None:
+        """Print a message for the user on rank 0."""
+        if self.rank == 0:
+            report(message)
+
+
+def report(message: str) -> None:
+    """Print a message for the user."""
+    sys.stderr.write(f"reknit: {message}\n")

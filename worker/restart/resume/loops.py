@@ -1,0 +1,294 @@
+"""Tracks the position of nested ``state.loop()`` calls, and returns to a saved position.
+
+A *step* is an iteration that contains no other ``state.loop()``. Snapshots are taken between two steps.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from torch.utils.data import DataLoader
+
+from reknit.checkpoint.formats.non_tensor_codec import decode
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError, UsageError
+
+from . import data, random_state
+from .coordinator import Coordinator
+from .items import Items
+from .random_state import RandomState
+from .snapshot_format import LOOPS
+
+_END = object()
+_STEPS_UNTIL_INNERMOST = 100
+"""After so many steps in a row, a loop stops recording a moment for each iteration, which takes about 0.1 ms."""
+
+_Moment = tuple[bytes, dict[str, Any]]
+"""The encoded state of the global generators, and the small items, at one point of the script."""
+
+
+class Frame(msgspec.Struct, kw_only=True):
+    """The position of one loop."""
+
+    ordinal: int  # The number of loops that began before it in the same iteration of the enclosing loop.
+    at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
+    generators: list[bytes]  # The loader's own generators at that time.
+    fingerprint: int  # Of the iterable.
+    started: int = 0  # Iterations that have begun.
+    samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
+    samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
+    ended: bool = False
+
+
+class Position(msgspec.Struct, frozen=True):
+    """The position of all open loops, outermost first."""
+
+    frames: list[Frame]
+    random: RandomState
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _Loop:
+    iterable: Any
+    frame: Frame
+    at_iteration: _Moment | None = None  # Before the body of the current iteration.
+    inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
+    """For each loop that began in the current iteration, the moment at which it was left."""
+
+
+class Loops:
+    """The loops of one ``State``. The constructor is collective.
+
+    Args:
+        items: The declared items.
+        coordinator: Takes the snapshots.
+        on_resize: Called with the saved and the current world size after the state is restored, if they differ.
+    """
+
+    def __init__(self, items: Items, coordinator: Coordinator, on_resize: Callable[[int, int], object] | None) -> None:
+        self._items, self._coordinator, self._on_resize = items, coordinator, on_resize
+        self._device = items.accelerator()
+        self._open: list[_Loop] = []
+        self._outermost_loops: list[_Moment | None] = []
+        self._has_undeclared_generator = False
+        self._warnings: set[str] = set()
+        if items.lacks_optimizer():
+            coordinator.group.report("warning: State has a trainable model but no optimizer, whose state would be lost")
+        self._saved = coordinator.find_saved()  # `None` once the saved position is reached.
+        self._target = Position([], random_state.capture(self._device))
+        self._values: dict[str, Any] = {}
+        if self._saved is not None:
+            description = self._saved.description
+            items.check_saved(description.items)
+            self._target = msgpack_codec.decode(description.position, Position)
+            self._values = decode(description.items[LOOPS][1], items.tensor_factory(description.tensors, self._saved))
+
+    def run(self, iterable: Iterable[Any]) -> Iterator[Any]:
+        """Iterate over ``iterable``, from the saved position if there is one."""
+        depth = len(self._open)
+        siblings = self._open[-1].inner_loops if depth else self._outermost_loops
+        ordinal = len(siblings)
+        siblings.append(None)
+        if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
+            if not depth and not ordinal:
+                self._restore_early()  # The code after this loop must not see the initial weights.
+                self._coordinator.group.report(
+                    "skipping loops that had ended before the restart, so the variables that they assign are not set; "
+                    "if a plain loop over epochs encloses them, wrap it in state.loop() too"
+                )
+            siblings[ordinal] = self._values["siblings"][depth][ordinal]
+            self._return_to(siblings[ordinal])
+            return
+        loop = _Loop(iterable, self._begin_frame(iterable, depth, ordinal))
+        self._open.append(loop)
+        try:
+            if not depth:
+                self._coordinator.set_looping(looping=True)
+            yield from self._iterate(loop, depth)
+            if not depth:
+                loop.frame.ended = True
+                self._coordinator.loop_ended(self._locate)
+        finally:
+            if loop in self._open:
+                siblings[ordinal] = self._moment()
+                del self._open[depth:]
+                if not depth:
+                    self._coordinator.set_looping(looping=False)
+
+    def _iterate(self, loop: _Loop, depth: int) -> Iterator[Any]:
+        frame = loop.frame
+        self._check_iterable(loop, depth)
+        iterator, total = self._create_iterator(loop, depth)
+        first, steps_in_a_row = True, 0
+        while (item := self._next(loop, iterator, check=first)) is not _END:
+            frame.started += 1
+            if self._saved is not None:
+                # The code of this iteration that precedes the saved inner loop runs again.
+                if not self._saved.resized:
+                    self._check_fingerprint(loop, self._target.frames[depth])
+                self._restore_early()
+                self._return_to(self._values["iterations"][depth])
+            loop.at_iteration = self._moment() if steps_in_a_row < _STEPS_UNTIL_INNERMOST else None
+            loop.inner_loops = []
+            yield item
+            if loop not in self._open:
+                raise UsageError(
+                    "two state.loop() iterators are advanced in turn, but they must be nested or consecutive",
+                    hint="wrap only one of them, or combine them in one dataset",
+                )
+            del self._open[depth + 1 :]
+            if self._saved is not None:
+                break
+            if not loop.inner_loops:
+                # The code after a loop may use the variables of its last iteration, so one iteration must remain.
+                last = total is not None and 1 < total == frame.started
+                resumable = not last and all(outer.at_iteration is not None for outer in self._open[:-1])
+                self._coordinator.step_completed(self._locate, first=first, resumable=resumable)
+            steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
+            first = False
+        if self._saved is not None:
+            raise StateError(
+                f"the script did not return to the loop in which step {self._saved.step} was saved",
+                hint="loops must have the same lengths as before, and may depend only on declared state",
+            )
+
+    def _begin_frame(self, iterable: Any, depth: int, ordinal: int) -> Frame:
+        generators = data.generators(iterable)
+        if self._saved is not None:
+            target = self._target.frames[depth]
+            self._restore_random(target.at_start)
+            # A sampler may create its generator when it is first iterated, as Accelerate's seedable sampler does.
+            for generator, state in zip(generators, target.generators, strict=False):
+                generator.set_state(random_state.from_bytes(state))
+        return Frame(
+            ordinal=ordinal,
+            at_start=random_state.capture(self._device),
+            generators=[random_state.to_bytes(generator.get_state()) for generator in generators],
+            fingerprint=data.fingerprint(iterable),
+            samples_per_step=data.samples_per_step(iterable),
+        )
+
+    def _create_iterator(self, loop: _Loop, depth: int) -> tuple[Iterator[Any], int | None]:
+        """Return the loop's iterator and its length. In the innermost saved loop, also restore the state."""
+        saved, frame, iterable = self._saved, loop.frame, loop.iterable
+        if saved is None:
+            return iter(iterable), data.length(iterable)
+        target = self._target.frames[depth]
+        innermost = depth == len(self._target.frames) - 1
+        frame.started = target.started if innermost else target.started - 1
+        if frame.samples_per_step and target.samples_per_step:
+            frame.samples_before = target.samples_before
+            if saved.resized or frame.samples_per_step != target.samples_per_step:
+                frame.samples_before += frame.started * target.samples_per_step
+                frame.started = 0
+            if frame.samples_before:
+                iterable = data.rest_of_epoch(iterable, frame.samples_before)
+        elif saved.resized and not isinstance(iterable, Sequence):
+            self._warn(loop, "only a DataLoader with a DistributedSampler can be redistributed at a new world size")
+        iterator: Iterator[Any]
+        if target.ended and not isinstance(iterable, Sequence):
+            iterator = iter(())
+        elif innermost and self._values["iterable"] is not None and not saved.resized:
+            iterable.load_state_dict(self._values["iterable"])
+            iterator = iter(iterable)
+        else:
+            if frame.started and not data.skips_without_loading(iterable):
+                self._coordinator.group.report(f"loading and discarding the {frame.started} items that were consumed")
+            iterator = data.start_at(iterable, frame.started)
+        if innermost:
+            self._finish_resume(loop)
+            if not saved.resized:
+                frame.fingerprint = data.fingerprint(iterable)  # A declared list has just been restored.
+                self._check_fingerprint(loop, target)
+        return iterator, data.length(iterable)
+
+    def _next(self, loop: _Loop, iterator: Iterator[Any], *, check: bool) -> Any:
+        """Return the next item. With ``check``, warn if a stream draws from a generator that training also uses."""
+        iterable = loop.iterable
+        loads_elsewhere = isinstance(iterable, DataLoader) and iterable.num_workers
+        if not check or loads_elsewhere or data.is_indexed(iterable) or data.saves_position(iterable):
+            return next(iterator, _END)
+        before = random_state.capture(None)
+        item = next(iterator, _END)
+        if random_state.capture(None) != before:
+            self._warn(
+                loop,
+                "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
+                "to state.loop() unwrapped, and give a stream its own generator or a state_dict()",
+            )
+        return item
+
+    def _check_iterable(self, loop: _Loop, depth: int) -> None:
+        self._warn(loop, data.resume_warning(loop.iterable))
+        declared = {id(item) for item in self._items.values.values()}
+        self._has_undeclared_generator |= any(id(one) not in declared for one in data.generators(loop.iterable))
+        if depth and loop.frame.ordinal and self._has_undeclared_generator:
+            self._warn(loop, "a loader's own generator is saved only while its loop runs; declare it in State")
+
+    def _check_fingerprint(self, loop: _Loop, target: Frame) -> None:
+        if loop.frame.fingerprint != target.fingerprint:
+            raise StateError(
+                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from the saved one",
+                hint="compute it only from constants, declared scalars and random generators that State saves",
+            )
+
+    def _moment(self) -> _Moment:
+        return msgspec.msgpack.encode(random_state.capture(self._device)), self._items.small_values()
+
+    def _return_to(self, moment: _Moment | None) -> None:
+        if moment is not None:
+            self._restore_random(msgspec.msgpack.decode(moment[0], type=RandomState))
+            self._items.restore_small_values(moment[1])
+
+    def _finish_resume(self, loop: _Loop) -> None:
+        saved, group = self._saved, self._coordinator.group
+        assert saved is not None
+        for name, coded in saved.description.items.items():
+            # An iterable that saves its position has been loaded already, and would resume in the next epoch again.
+            if name != LOOPS and not (
+                self._items.values.get(name) is loop.iterable and data.saves_position(loop.iterable)
+            ):
+                self._items.restore(name, coded, saved.description.tensors, saved)
+        self._restore_random(self._target.random)
+        self._saved = None
+        saved.close()
+        if saved.resized:
+            before, after = self._target.frames[-1].samples_per_step, loop.frame.samples_per_step
+            batch = f", and the global batch size from {before} to {after}" if before and after else ""
+            group.report(f"the world size changed from {saved.world_size} to {group.size}{batch}")
+            if self._on_resize is not None:
+                self._on_resize(saved.world_size, group.size)
+
+    def _restore_early(self) -> None:
+        """Restore the items that fit. The script may still add objects or parameter groups before the saved loop."""
+        assert self._saved is not None
+        description = self._saved.description
+        for name, coded in description.items.items():
+            if name != LOOPS:
+                with suppress(StateError, ValueError, RuntimeError, KeyError):  # The last restore raises them.
+                    self._items.restore(name, coded, description.tensors, self._saved)
+
+    def _restore_random(self, state: RandomState) -> None:
+        # A new rank keeps its own generators. Otherwise it would draw the same numbers as an existing rank.
+        if self._saved is not None and not self._saved.rank_is_new:
+            random_state.restore(state, self._device)
+
+    def _locate(self) -> tuple[bytes, Any]:
+        position = Position([loop.frame for loop in self._open], random_state.capture(self._device))
+        innermost = self._open[-1].iterable
+        values = {
+            "iterations": [loop.at_iteration for loop in self._open[:-1]],
+            "siblings": [self._outermost_loops, *(loop.inner_loops for loop in self._open[:-1])],
+            "iterable": innermost.state_dict() if data.saves_position(innermost) else None,
+        }
+        return msgpack_codec.encode(position), values
+
+    def _warn(self, loop: _Loop, reason: str) -> None:
+        if reason and reason not in self._warnings:
+            self._warnings.add(reason)
+            name = type(loop.iterable).__name__
+            self._coordinator.group.report(f"warning: a loop over a {name} may not resume exactly: {reason}")

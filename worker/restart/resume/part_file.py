@@ -1,0 +1,75 @@
+"""A part of a snapshot in shared memory.
+
+The file has three regions: a header that is written last, a journal of the steps that follow the snapshot, and the
+part. A rank that is killed while it writes leaves a file without a header, and its other file stays valid.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+
+from reknit.runtime import msgpack_codec
+
+from .snapshot_format import Copy, Part
+
+_JOURNAL = 4096
+DATA = 64 * 1024
+"""The offset of the part in the file."""
+_NUMBER = struct.Struct("<Q")
+_PAIR = struct.Struct("<QQ")
+_MAX_DIGESTS = (DATA - _JOURNAL) // _PAIR.size - 1
+
+
+class PartFile:
+    """A file that a rank writes. Its memory is reused, because the first write to a page is several times slower."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.descriptor = os.memfd_create(f"reknit-snapshot-{name}")
+        self._map = self._grow(DATA)
+        self._digests = 0
+        self._size = 0
+
+    def reserve(self, size: int) -> memoryview:
+        """Invalidate the file, and return ``size`` bytes for a new part."""
+        _NUMBER.pack_into(self._map, 0, 0)
+        if len(self._map) < DATA + size:
+            self._map = self._grow(DATA + size + size // 8)  # Untouched pages cost nothing.
+        self._size = size
+        return memoryview(self._map)[DATA : DATA + size]
+
+    def seal(self, part: Part) -> None:
+        """Mark the part as complete."""
+        header = msgpack_codec.encode(part)
+        self._digests = 0
+        _PAIR.pack_into(self._map, _JOURNAL, part.step, 0)
+        self._map[_NUMBER.size : _NUMBER.size + len(header)] = header
+        _NUMBER.pack_into(self._map, 0, len(header))
+
+    def record(self, step: int, digest: int | None) -> None:
+        """Record that a step is complete, and optionally the digest of the weights after it."""
+        if digest is not None and self._digests < _MAX_DIGESTS:
+            self._digests += 1
+            _PAIR.pack_into(self._map, _JOURNAL + self._digests * _PAIR.size, step, digest)
+        _PAIR.pack_into(self._map, _JOURNAL, step, self._digests)
+
+    def contents(self) -> tuple[bytes, memoryview]:
+        """Return a copy of the header and journal, and a view of the part."""
+        return self._map[:DATA], memoryview(self._map)[DATA : DATA + self._size]
+
+    def _grow(self, size: int) -> mmap.mmap:
+        os.ftruncate(self.descriptor, size)
+        return mmap.mmap(self.descriptor, size)
+
+
+def inspect(descriptor: int, *, name: str, node: str, address: str) -> Copy | None:
+    """Return what a file holds, or ``None`` if it holds no complete part."""
+    head = os.pread(descriptor, DATA, 0)
+    (length,) = _NUMBER.unpack_from(head)
+    if not length:
+        return None
+    part: Part = msgpack_codec.decode(head[_NUMBER.size : _NUMBER.size + length], Part)
+    (last_step, count), *digests = _PAIR.iter_unpack(head[_JOURNAL:])
+    return Copy(part=part, name=name, node=node, address=address, last_step=last_step, digests=dict(digests[:count]))

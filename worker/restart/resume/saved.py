@@ -1,0 +1,88 @@
+"""Reads the snapshot or checkpoint that a rank resumes from."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Sequence
+from typing import Protocol
+
+import numpy as np
+import numpy.typing as npt
+import torch
+import xxhash
+
+from reknit.checkpoint.formats.non_tensor_codec import dtype_named
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import StateError
+
+from .snapshot_format import Description, Part, StoredTensor
+
+
+class Source(Protocol):
+    """The parts of one snapshot, in memory or in a checkpoint."""
+
+    parts: Sequence[Part]  # In rank order.
+
+    def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
+        """Return a new array with a range of a part."""
+
+    def close(self) -> None:
+        """Release connections and memory."""
+
+
+class Saved:
+    """One rank's view of a saved state, possibly of another world size.
+
+    A rank that did not exist then takes the per-rank values of rank ``rank % saved world size``.
+
+    Raises:
+        StateError: If the world size differs and the state cannot be redistributed.
+    """
+
+    def __init__(self, source: Source, rank: int, world_size: int) -> None:
+        self._source = source
+        self.step = source.parts[0].step
+        self.world_size = len(source.parts)
+        self.resized = world_size != self.world_size
+        self.rank_is_new = rank >= self.world_size
+        self.description = self._description(rank % self.world_size)
+        descriptions = [self._description(old) for old in range(self.world_size)] if self.resized else []
+        if len({description.replicated_digest for description in descriptions}) > 1:
+            raise StateError(
+                f"the state of {self.world_size} ranks cannot be loaded into {world_size}, because parameters or "
+                "optimizer states differ between ranks and are not DTensors",
+                hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
+            )
+        self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
+        for description in descriptions:
+            for stored in description.tensors:
+                self._shards[stored.path][stored.global_offset, stored.shape] = stored
+
+    def read(self, stored: StoredTensor) -> torch.Tensor:
+        """Return a new CPU tensor with the stored bytes.
+
+        Raises:
+            StateError: If the bytes do not have the recorded digest.
+        """
+        dtype = dtype_named(stored.dtype)
+        if not stored.size:
+            return torch.empty(stored.shape, dtype=dtype, device="cpu")
+        data = self._source.read(stored.owner, stored.offset, stored.size)
+        if xxhash.xxh3_64_intdigest(data.data) != stored.digest:
+            raise StateError(f"the saved copy of {stored.path} is damaged")
+        # Kernels may round differently at another alignment, so the tensor gets memory from torch's allocator.
+        return torch.from_numpy(data).view(dtype).view(stored.shape).clone()
+
+    def shards(self, stored: StoredTensor) -> list[StoredTensor]:
+        """Return the stored shards of a DTensor that this rank may need."""
+        return list(self._shards[stored.path].values()) if self.resized else [stored]
+
+    def close(self) -> None:
+        """Release the source."""
+        self._source.close()
+
+    def _description(self, rank: int) -> Description:
+        part = self._source.parts[rank]
+        data = self._source.read(rank, part.description_offset, part.size - part.description_offset)
+        description: Description = msgpack_codec.decode(data.data, Description)
+        return description

@@ -1,0 +1,135 @@
+"""The contents of a snapshot, and the pure decisions about where its tensors go and which snapshot to resume from.
+
+A snapshot has one *part* per rank. A part holds the tensors that the rank stores, followed by the rank's
+:class:`Description`. A large tensor that is identical on several ranks is stored in only one of their parts.
+"""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from reknit.checkpoint.tensor_layout import aligned
+
+SHARED_FROM_BYTES = 16 * 1024
+"""Smaller tensors are stored by every rank that has them."""
+_MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
+
+LOOPS = "state.loop"
+"""The name of the item that holds the plain values of the loop position."""
+
+SnapshotId = tuple[int, int]
+"""The generation of the attempt, and the number of the snapshot within it. Later snapshots compare greater."""
+
+
+class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
+    """One tensor of a rank, or the rank's shard of a DTensor."""
+
+    path: str  # For example, `optimizer.state.0.exp_avg`.
+    dtype: str
+    shape: tuple[int, ...]
+    device: str  # The device type.
+    size: int  # Bytes.
+    digest: int  # Covers the bytes only.
+    owner: int = 0  # The rank whose part holds the bytes.
+    offset: int = 0  # Within that part.
+    global_shape: tuple[int, ...] = ()
+    global_offset: tuple[int, ...] = ()
+    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
+    sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a rank saves, except for the bytes of its tensors."""
+
+    tensors: tuple[StoredTensor, ...]
+    items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
+    position: bytes  # An encoded `loops.Position`.
+    replicated_digest: int  # Covers the parameters and optimizer states that are not DTensors.
+
+
+class Part(msgspec.Struct, frozen=True, kw_only=True):
+    """The header of a complete part."""
+
+    step: int
+    rank: int
+    world_size: int
+    snapshot: SnapshotId = (0, 0)
+    description_offset: int = 0
+    size: int = 0
+    previous: SnapshotId | None = None
+    seconds_since_previous: float = 0.0
+    planned: bool = False  # The ranks stopped after this snapshot.
+    loop_ended: bool = False  # An outermost loop had run to its end.
+
+
+class Copy(msgspec.Struct, frozen=True, kw_only=True):
+    """A part in the memory of a node."""
+
+    part: Part
+    name: str
+    node: str
+    address: str  # Where the node's agent serves it.
+    last_step: int  # The last step that the rank completed while this was its latest snapshot.
+    digests: dict[int, int]  # Step -> digest of the weights after that step.
+
+
+def sharing_key(tensor: StoredTensor) -> tuple[str, int, int]:
+    """Return a key that is equal on all ranks that have the same large tensor."""
+    return f"{tensor.path}{tensor.global_offset}", tensor.digest, tensor.size
+
+
+def place_shared(keys: Sequence[Sequence[tuple[str, int, int]]]) -> tuple[dict[Any, tuple[int, int]], list[int]]:
+    """Assign each distinct large tensor to the least loaded of the ranks that have it.
+
+    Args:
+        keys: The :func:`sharing_key` of each large tensor, by rank.
+
+    Returns:
+        The owner and offset for each key, and the number of bytes assigned to each rank.
+    """
+    holders = collections.defaultdict(list)
+    for rank, own in enumerate(keys):
+        for key in own:
+            holders[key].append(rank)
+    places, sizes = {}, [0] * len(keys)
+    for key, ranks in holders.items():
+        owner = min(ranks, key=sizes.__getitem__)
+        places[key] = owner, sizes[owner]
+        sizes[owner] += aligned(key[2])
+    return places, sizes
+
+
+def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
+    """Return the snapshots of which every part exists, with one copy for each rank in rank order."""
+    found: dict[SnapshotId, dict[int, Copy]] = collections.defaultdict(dict)
+    for copy in sorted(copies, key=lambda copy: copy.last_step):  # The original has more digests than its replica.
+        found[copy.part.snapshot][copy.part.rank] = copy
+    return {
+        snapshot: [parts[rank] for rank in sorted(parts)]
+        for snapshot, parts in found.items()
+        if all(copy.part.world_size == len(parts) for copy in parts.values())
+    }
+
+
+def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool) -> SnapshotId:
+    """Return the snapshot to resume from. This is the latest one, unless its predecessor is better.
+
+    The predecessor is better if the loop had ended, because the code after a loop may use the variables of its last
+    iteration. It is also better if no step could be verified otherwise, and repeating its steps is cheap. If the user
+    has set a ``fixed_interval`` to bound the repeated steps, only a single step counts as cheap.
+    """
+    latest = complete[max(complete)]
+    part = latest[0].part
+    if part.previous is None or part.previous not in complete:
+        return part.snapshot
+    previous = complete[part.previous][0].part
+    if not previous.world_size == part.world_size == world_size or part.planned:
+        return part.snapshot
+    brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
+    cheap = brief or part.step - previous.step == 1
+    verifiable = any(copy.digests for copy in latest)
+    return previous.snapshot if part.loop_ended or (cheap and not verifiable) else part.snapshot

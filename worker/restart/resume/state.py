@@ -1,0 +1,172 @@
+"""The public class ``reknit.State``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from torch.nn.parallel import DistributedDataParallel
+
+from reknit.config.child_process_env import WORKER
+from reknit.runtime.errors import UsageError
+from reknit.worker.restart import channel
+
+from . import ordered_reduction as ordered
+from .group import report
+from .items import Items
+
+if TYPE_CHECKING:
+    from .loops import Loops
+
+T = TypeVar("T")
+
+
+class State:
+    """Training state that survives a restart of all ranks.
+
+    Under ``reknit run``, the state is saved to memory between steps, and :meth:`loop` continues from there after a
+    restart. With the same world size, the result is bitwise identical to a run without failures. Under ``python`` or
+    ``torchrun``, nothing is saved and the script computes the same result.
+
+    Each item becomes an attribute. An item is an object with ``state_dict()`` and ``load_state_dict()``, a random
+    generator, or a plain value (a number, string, tensor, array, or a container of these). Items may differ between
+    ranks. The global random generators and the loop positions are saved automatically. A process has one ``State``.
+
+    Args:
+        snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
+        ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
+            gradients in rank order. Without it, a resumed run can differ by rounding.
+        on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after a resume at another world size.
+        **items: The state to save.
+
+    Raises:
+        UsageError: If an option is invalid, or if a model already has a communication hook.
+
+    Example::
+
+        state = reknit.State(model=model, optimizer=optimizer, best=0.0)
+        for epoch in state.loop(range(10)):
+            sampler.set_epoch(epoch)
+            for batch in state.loop(loader):
+                train_step(batch)
+            state.best = max(state.best, evaluate())
+    """
+
+    __slots__ = ("_runner",)
+    _runner: _Runner
+
+    def __init__(
+        self,
+        *,
+        snapshot_every: int | None = None,
+        ordered_reduction: bool = True,
+        on_resize: Callable[[int, int], object] | None = None,
+        **items: Any,
+    ) -> None:
+        if snapshot_every is not None and (type(snapshot_every) is not int or snapshot_every < 1):
+            raise UsageError(f"snapshot_every must be a positive number of steps, not {snapshot_every!r}")
+        for name in items:
+            _check_name(name)
+        runner = _Runner(Items(items), snapshot_every or 0, ordered_reduction, on_resize)
+        object.__setattr__(self, "_runner", runner)
+        if ordered_reduction:
+            models = {
+                submodule: name
+                for name, module in runner.items.modules().items()
+                for submodule in module.modules()
+                if isinstance(submodule, DistributedDataParallel)
+            }
+            for model, name in models.items():
+                ordered.install(name, model)
+
+    def loop(self, iterable: Iterable[T]) -> Loop[T]:
+        """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
+
+        The state is restored when the loop begins, not when ``State`` is created. All ranks must run the same
+        iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
+        after a restart.
+
+        Raises:
+            StateError: After the first step, if an item cannot be serialized. The message names it.
+        """
+        return Loop(iterable, self._runner.run)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an item."""
+        if name != "_runner" and name in self._runner.items.values:
+            return self._runner.items.values[name]
+        raise AttributeError(f"State has no item {name!r}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Replace or add an item."""
+        _check_name(name)
+        self._runner.items.values[name] = value
+
+
+class Loop(Generic[T]):
+    """The result of :meth:`State.loop`. It has the length of its iterable, for progress bars."""
+
+    def __init__(self, iterable: Iterable[T], run: Callable[[Iterable[T]], Iterator[T]]) -> None:
+        self._iterable, self._run = iterable, run
+
+    def __iter__(self) -> Iterator[T]:
+        """Begin the loop."""
+        return self._run(self._iterable)
+
+    def __len__(self) -> int:
+        """Return the length of the whole iterable, including items that a resumed loop skips."""
+        return len(self._iterable)  # type: ignore[arg-type]
+
+
+class _Runner:
+    """Runs loops with snapshots if there is an agent, and unchanged otherwise."""
+
+    _attached = False  # Whether any State of this process has contacted the agent.
+
+    def __init__(
+        self,
+        items: Items,
+        snapshot_every: int,
+        ordered_reduction: bool,
+        on_resize: Callable[[int, int], object] | None,
+    ) -> None:
+        self.items = items
+        self._snapshot_every, self._ordered_reduction, self._on_resize = snapshot_every, ordered_reduction, on_resize
+        self._loops: Loops | None = None
+        self._checked = False
+        self._agent = channel.to_agent()
+        if self._agent is None and WORKER in os.environ:
+            report(
+                "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
+                "`reknit run` starts, and not in a child process or with --no-python."
+            )
+
+    def run(self, iterable: Iterable[T]) -> Iterator[T]:
+        if self._agent is None:
+            return self._run_unchanged(iterable)
+        if self._loops is None:
+            if _Runner._attached:
+                raise UsageError("a process can use only one State", hint="declare all items in the first one")
+            _Runner._attached = True
+            # Scripts that run without reknit's launcher should not pay for these imports.
+            from .coordinator import Coordinator  # noqa: PLC0415
+            from .loops import Loops  # noqa: PLC0415
+
+            coordinator = Coordinator(
+                self.items, self._agent, snapshot_every=self._snapshot_every, ordered_reduction=self._ordered_reduction
+            )
+            self._loops = Loops(self.items, coordinator, self._on_resize)
+        return self._loops.run(iterable)
+
+    def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
+        for item in iterable:
+            yield item
+            if not self._checked:
+                self._checked = True
+                self.items.capture({})  # The script should fail in the same way under every launcher.
+
+
+def _check_name(name: str) -> None:
+    if hasattr(State, name):
+        raise UsageError(f"{name!r} cannot be the name of an item, because State has an attribute of that name")

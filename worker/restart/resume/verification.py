@@ -1,0 +1,47 @@
+"""Compares the steps that are repeated after a restart with their first execution."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from reknit.runtime.wording import counted
+
+
+class Comparison(msgspec.Struct):
+    """The outcome on one rank so far."""
+
+    expected: dict[int, int]  # Step -> digest of the weights, recorded before the failure.
+    equal: list[int] = []
+    differing: list[int] = []
+
+    def add(self, step: int, digest: int | None) -> None:
+        """Compare the digest after a step for which one is expected."""
+        (self.equal if digest == self.expected.pop(step) else self.differing).append(step)
+
+
+def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, ordered_reduction: bool) -> str:
+    """Return the message for the user, given each rank's comparison. Pure."""
+    differing = [(step, rank) for rank, one in enumerate(comparisons) for step in one.differing]
+    if differing:
+        step, rank = min(differing)
+        causes = [
+            "state that is not declared in State, such as an optimizer, a counter, a random generator or a scheduler"
+        ]
+        if not deterministic_kernels:
+            causes.append("nondeterministic kernels (see torch.use_deterministic_algorithms)")
+        if not ordered_reduction:
+            causes.append("rounding, because ordered_reduction is off")
+        return (
+            f"warning: resume differs: after step {step}, the weights of rank {rank} are not the ones recorded before "
+            f"the failure. Likely cause: {'; or '.join(causes)}."
+        )
+    steps = {step for one in comparisons for step in one.equal}
+    if not steps:
+        return "resume not compared: no recorded step was repeated"
+    ranks = sum(bool(one.equal) for one in comparisons)
+    return (
+        f"resume verified: the weights are bitwise identical after {counted(len(steps), 'repeated step')} "
+        f"(up to step {max(steps)}) on {ranks} of {counted(len(comparisons), 'rank')}"
+    )

@@ -1,0 +1,69 @@
+"""What a worker tells of itself to be let in: the terms of its run, which must be the same on all workers."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+
+from reknit.bus.bus_thread import BusThread
+from reknit.events import Content, Terms, WorkerRegistered
+from reknit.worker.data import dataset_fingerprint
+from reknit.worker.data.batches import Batches
+from reknit.worker.process import packages_to_preload
+from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.state.tracked import Tracked
+
+from .evaluation.evaluation import untouched
+from .numerics import kernel_digest, numeric_contract
+
+
+class Registration:
+    """Said before the first step, and again each time a world was made without this worker although it lives."""
+
+    def __init__(
+        self, shared: Exchange, tracked: Tracked, batches: Batches, bus: BusThread | None, rounds: dict[int, int]
+    ) -> None:
+        context = shared.context
+        self._rounds = rounds
+        self._shared, self._tracked, self._batches, self._bus = shared, tracked, batches, bus
+        self._canary = kernel_digest.sing() if bus is not None else ""
+        self._code = packages_to_preload.keep_with_script(context.sources) if context.sources else {}
+        self._content = Content()
+        if bus is not None and context.verify_weights:
+            with untouched(tracked):
+                self._content = batches.content(
+                    dataset_fingerprint.AGAIN if context.attempt else dataset_fingerprint.SECONDS
+                )
+
+    def still_true(self) -> bool:
+        """False if this machine computes other bits now than when the worker registered."""
+        return not self._canary or kernel_digest.sing() == self._canary
+
+    def send(self, held: int, address: str) -> None:
+        """Register; `held`: the last step whose result this worker has, `address`: where peers reach it."""
+        context, course = self._shared.context, self._batches.course
+        terms = self._shared.terms = Terms(
+            **dataclasses.asdict(course),
+            drawn=self._batches.first_order,
+            accumulate=self._rounds,
+            parameters=self._tracked.signature(),
+            numerics=numeric_contract.contract(p for _, p in self._tracked.parameters()),
+            canary=self._canary,
+            verify=context.verify_weights,
+            transport=context.transport,
+            content=self._content,
+            code=self._code,
+        )
+        self._shared.outlet.post(
+            WorkerRegistered(
+                worker=context.worker,
+                incarnation=self._shared.incarnation,
+                node=context.node,
+                run=context.run,
+                pid=os.getpid(),
+                address=address,
+                terms=terms,
+                has_state_of=held,
+                client_id=self._bus.client_id if self._bus else 0,
+            )
+        )

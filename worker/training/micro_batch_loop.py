@@ -1,0 +1,289 @@
+"""One slot after the other on the main thread: handed to the script, its gradient collected and handed in.
+
+batch = slots.begin(step, number, slot)    … the script computes …    slots.end(step, number, slot)
+batch = slots.rehearse(step, number, slot)    … the same …    slots.end_rehearsal(step, number)
+batch = slots.rehearse(step, number, slot)    … the same …    slots.end_audit(step, number, slot)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from reknit.events import JobInexact
+from reknit.runtime.errors import RefusedByJob, UnsupportedInRingMode
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.collective import buffer_schema
+from reknit.worker.collective.means import Sums
+from reknit.worker.collective.pieces import Shape
+from reknit.worker.collective.redundant_computation import Try
+from reknit.worker.collective.step_agreement import SlotNote
+from reknit.worker.data import content_digest
+from reknit.worker.data.batches import Batches
+from reknit.worker.ring.newcomer_self_check import gradient_digest
+from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.state.digest import Watch
+
+from .flip_bit import Chaos
+from .gradient.backward_hooks import Arrivals
+from .gradient.flat_buffer import Flat, summary
+from .gradient.multi_round_steps import SQUARE, Accumulation
+from .gradient.sum_over_rounds import squared_norm
+from .losses_and_metrics import Said
+from .step_api import Step
+
+_LARGE = 8 << 20
+"""Bytes of a slot that is reduced while the weights are digested; with fewer, two threads only fight for the GIL."""
+_SCRIPT = (
+    "Its machine is all right: the script keeps something that steers the training and is not tracked, so a worker "
+    "that comes later does not have it{}. Give it to ring.track, or compute it from step.index"
+)
+_MACHINE = "This machine does not compute what it did when the worker registered: test its processor and memory"
+
+
+class Slots:
+    """Has slots computed by the script.
+
+    Attributes:
+        step, slot, samples: where the script is, for failure reports; slot -1 between two micro-batches.
+    """
+
+    def __init__(
+        self,
+        shared: Exchange,
+        batches: Batches,
+        flat: Flat,
+        *,
+        arrivals: Arrivals,
+        watch: Watch,
+        chaos: Chaos,
+        accumulation: Accumulation,
+        shapes: Callable[[Shape], Shape],  # gives the shape of buffers for another one of the flat buffer
+        sound: Callable[[], bool],  # see `Registration.still_true`
+    ) -> None:
+        self.step = -1
+        self.slot = -1
+        self.samples: tuple[int, ...] = ()
+        self.differs = ""  # how this worker, which has come later, is known to compute other bits; empty if it is not
+        self._batches = batches
+        self._micro_batch = batches.course.micro_batch
+        self._shared = shared
+        self._flat = flat
+        self._arrivals = arrivals
+        self._watch = watch
+        self._chaos = chaos
+        self._accumulation = accumulation
+        self._shapes = shapes
+        self._shape = flat.shape
+        self._sound = sound
+        self._batch = 0
+        self._digested = False
+
+    @property
+    def empty(self) -> bool:
+        """Nothing is left of the micro-batch that was fetched last: the script need not see it."""
+        return self._batches.size == 0
+
+    def begin(self, step: Step, number: int, slot: int, *, again: bool = False) -> Any:
+        """A slot of ours is computed now, or `again`; returns its micro-batch."""
+        self._flat.begin_slot()
+        if self._shared.weights.verify:
+            self._watch.begin(number, self._shared.weights.witnesses)
+        self._chaos.at(number)
+        batch = self._hand_out(step, number, slot, digested=again)
+        self._follow(number)
+        self._arrivals.begin(number, slot, full=self._batches.size == self._micro_batch)
+        return batch
+
+    def left_out(self, step: Step) -> bool:
+        """True if the script has gone on without a gradient of the micro-batch that it was given."""
+        if self.empty or not step.left_out:
+            return False
+        if step.failed:
+            self._flat.drop_gradients()
+        return all(parameter.grad is None for parameter in self._flat.parameters)
+
+    def end(self, step: Step, number: int, slot: int, *, told: bool = False, caught: str = "") -> int:
+        """The script is done with the slot.
+
+        Args:
+            step: that the script is in.
+            number: of the step that the slot belongs to.
+            told: the digest of its gradient is asked for.
+            caught: the error that the script has caught, so that nothing came of the slot.
+
+        Returns:
+            The digest of its gradient if it is to be `told`, else 0.
+        """
+        said = step.end_slot()
+        self._flat.check_unchanged()
+        self._look(number)
+        begun, copied = self._arrivals.end(scaled=said.scale != self._micro_batch)
+        buffer = self._shared.pool.take(self._shared.own_shape) if begun is None else begun
+        self._collect(buffer, slot, said, copied)
+        bad = self.samples if said.loss is not None and not math.isfinite(said.loss) else ()
+        proof = gradient_digest(self._flat.shape, buffer) if slot == self._shared.proof_slot(number) else 0
+        if caught or (self._digested and self._shared.looks_at(number, slot)):
+            self._compare(number, slot, gradient_digest(self._flat.shape, buffer), caught)
+        digest = gradient_digest(self._flat.shape, buffer) if told else 0
+        metrics = {**said.metrics, **self._measured(buffer, said)} if self._accumulation.measures else said.metrics
+        ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
+        goes_on = not ends and self._accumulation.goes_on(number)
+        says = metrics, bad, proof, self._batches.note(number, slot), goes_on
+        self._shared.put(
+            number, slot, buffer, SlotNote(slot, *says) if any(says) else None, wake=buffer.nbytes > _LARGE
+        )
+        self._arrivals.handed_in()
+        self.slot, self.samples = -1, ()
+        return digest
+
+    def _measured(self, buffer: Buffer, said: Said) -> Sums:
+        """How large the gradient of a slot is that has taken part."""
+        if not summary(self._flat.shape, buffer).taken:
+            return {}
+        return {SQUARE: (squared_norm(self._flat.gradients(buffer)) * (self._micro_batch / said.weight) ** 2, 1.0)}
+
+    def abandon(self) -> None:
+        """The script will not come back to the slot that it was given last."""
+        if self.slot >= 0:
+            self._shared.early.spoil("the script has left the loop in the middle of a micro-batch")
+            self._flat.restore_buffers()
+            self.slot, self.samples = -1, ()
+
+    def leave_empty(self, number: int, slot: int) -> None:
+        """The script has left the loop: the step in which this slot would be used will not be committed."""
+        buffer = self._shared.pool.take(self._shared.own_shape)
+        buffer[:] = 0
+        self._shared.put(number, slot, buffer)
+
+    def _look(self, step: int) -> None:
+        """See what the slot has trained; raises as `_follow` does."""
+        self._flat.look()
+        self._follow(step)
+
+    def _follow(self, step: int) -> None:
+        """Whoever works with the layout follows if it has changed."""
+        if self._flat.shape is self._shape:
+            return
+        self._shape = self._flat.shape
+        self._arrivals.renew()
+        shared, before = self._shared, self._shared.own_shape
+        if self._shape.holds == before.holds:
+            return
+        shape = self._shapes(self._shape)
+        with shared.cv:
+            handed_in = bool(shared.computed) and step == shared.step
+            shared.own_shape = shape
+        if handed_in:
+            raise UnsupportedInRingMode(
+                f"the micro-batches of step {step} differ: {buffer_schema.difference(shape.holds, before.holds)}",
+                hint="what is frozen or trained, and the size of buffers that are saved, must be alike in all "
+                "micro-batches of a step",
+            )
+
+    def rehearse(self, step: Step, number: int, slot: int) -> Any:
+        """A slot that another worker has, or had, is computed to compare; returns its micro-batch."""
+        self._flat.begin_slot()
+        return self._hand_out(step, number, slot)
+
+    def give_up(self, slot: int) -> None:
+        """The script did not go on with the slot: it gets it again if it comes back to the loop."""
+        self._arrivals.give_up()
+        self._shared.give_up(slot)
+
+    def end_rehearsal(self, step: Step, number: int) -> None:
+        """The script is done with a slot that another worker had; nothing of it is used.
+
+        Raises:
+            RefusedByJob: this worker computes other bits than the job's.
+        """
+        digest = self.end_apart(step, number, self.slot)
+        there = self._shared.results[number].shape
+        if self._shape.holds != there.holds:
+            self._tell_rehearsal(buffer_schema.difference(self._shape.holds, there.holds), refused=True)
+        outcome = self._shared.rehearsed(digest)
+        if outcome == "unsteady":
+            self._tell_rehearsal(self._shared.rehearsal.words(number, outcome), refused=False)
+        elif outcome == "other":
+            self.differs = self._shared.rehearsal.words(number, outcome)
+
+    def refuse(self, changing: str) -> None:
+        """The script has gone through a step since it was found that this worker computes other bits: say why.
+
+        Args:
+            changing: what the script keeps that changes from step to step and is not tracked, in words.
+        """
+        if self.differs:
+            sound = self._sound()
+            names = f" (what changes from step to step: {changing})" if changing else ""
+            self._tell_rehearsal(f"{self.differs}. {_SCRIPT.format(names) if sound else _MACHINE}", refused=True)
+
+    def end_audit(self, step: Step, number: int, slot: int) -> None:
+        """The script is done with a slot of the step in flight that was computed to compare; nothing of it is used."""
+        gradient = self.end_apart(step, number, slot)
+        if self._digested:
+            self._compare(number, slot, gradient)
+
+    def end_apart(self, step: Step, number: int, slot: int) -> int:
+        """The digest of the gradient of a slot whose gradient is not used."""
+        buffer, _ = self.collect(step, number, slot, self._shared.pool.take)
+        digest = gradient_digest(self._flat.shape, buffer)
+        self._shared.pool.give(buffer)
+        self.slot, self.samples = -1, ()
+        return digest
+
+    def collect(self, step: Step, number: int, slot: int, take: Callable[[Shape], Buffer]) -> tuple[Buffer, Said]:
+        """Write what the script has computed since `rehearse` into a buffer, and return what it has said of it."""
+        said = step.end_slot()
+        self._flat.check_unchanged()
+        self._look(number)
+        buffer = take(self._shared.own_shape)
+        self._collect(buffer, slot, said)
+        return buffer, said
+
+    def _hand_out(self, step: Step, number: int, slot: int, *, digested: bool = False) -> Any:
+        self.step, self.slot, self.samples = number, slot, self._batches.samples(number, slot)
+        far = self._batches.far(number, slot)
+        if far:  # as a newcomer: nobody takes it for stuck meanwhile
+            self._shared.enter("learn")
+        batch = self._batches.fetch(number, slot)
+        if far:
+            self._shared.enter("compute")
+        self.samples = self._batches.samples(number, slot)  # of a stream they are known now
+        # before the script changes it; one that is looked at only since somebody has died is computed again
+        self._digested = digested or self._shared.looks_at(number, slot)
+        self._batch = content_digest.digest(batch) if self._digested else 0
+        step.begin_slot(self._batches.size, self._batches.doubt)
+        return batch
+
+    def _collect(self, buffer: Buffer, slot: int, said: Said, copied: Sequence[bool] = ()) -> None:
+        self._flat.collect(
+            buffer,
+            slot=slot,
+            weight=len(self.samples) / self._micro_batch,
+            scale=said.scale / self._micro_batch,
+            loss=said.loss,
+            counts=said.weight,
+            copied=copied,
+        )
+
+    def _compare(self, number: int, slot: int, gradient: int, caught: str = "") -> None:
+        """Note what came of a slot that others compute too."""
+        shared = self._shared
+        asks = bool(caught) and caught not in shared.auditing.shared_errors
+        if asks:
+            shared.auditing.caught = caught
+        sound = shared.auditing.contested < 0 or self._sound()
+        new = shared.auditing.new
+        shared.audited(number, Try(slot, shared.worker, self._batch, gradient, sound, left_out=asks, new=new))
+
+    def _tell_rehearsal(self, what: str, *, refused: bool) -> None:
+        shared, context = self._shared, self._shared.context
+        if refused:
+            why = f"this worker computes other bits than the job's: {what}"
+            shared.tell_refused(why)
+            raise RefusedByJob(why)
+        shared.outlet.post(
+            JobInexact(run=context.run, worker="", incarnation=shared.incarnation, node=context.node, difference=what)
+        )

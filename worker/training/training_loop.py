@@ -1,0 +1,297 @@
+"""The main thread's side of a run: the loop of the script, and in it what is to be done next.
+
+One `Run` a session, made by `ring.steps(...)`. What it is told to do comes from `next_task.take`; `Slots` has slots
+computed, `Replica` is the state that results are applied to, `Hearing` (bus thread) what the job says.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import time
+from collections.abc import Generator, Iterator
+from types import FrameType
+from typing import Any, assert_never
+
+from reknit.runtime.errors import UsageError
+from reknit.worker.data import script_random_generators
+from reknit.worker.process import script_misuse, sigterm
+from reknit.worker.process.failure import Left
+from reknit.worker.ring import next_task
+from reknit.worker.ring.copy_requests import StateCopy
+from reknit.worker.ring.tasks import (
+    Apply,
+    Audit,
+    Begin,
+    ComeBack,
+    Compute,
+    Copy,
+    Done,
+    Leave,
+    Load,
+    Rehearse,
+    Restore,
+    Result,
+    Verify,
+)
+from reknit.worker.state.optimizer_metadata import added_already
+
+from .closure_reevaluation import further_pass
+from .leave_loop import Ending
+from .run_parts import Parts
+from .script import micro_batch_changes
+from .script.exception_listener import ErrorListener
+from .step_api import Step
+from .stream_position_state import take_position, with_position
+
+
+class Run(Parts):
+    """The loop over the steps, as the main thread goes through it."""
+
+    _brought: StateCopy | None = None  # a state that was received before the script had begun the step
+
+    @functools.cached_property
+    def ending(self) -> Ending:
+        """How the script's part in the run ends."""
+        return Ending(self, self.take)
+
+    # ------------------------------------------------------------------------------------------ the loop
+
+    def steps(self) -> Iterator[Step]:
+        """See `Ring.steps`."""
+        shared = self.shared
+        self.own.begin(sys._getframe().f_back)  # noqa: SLF001 - the script's
+        entered = self.take(None)
+        if not isinstance(entered, Begin):
+            raise AssertionError(f"a run begins with {entered}")  # noqa: TRY004 - a bug here, not a wrong argument
+        slots = self.slots
+        slots.step = shared.since = entered.step
+        looks = 2
+        while slots.step < shared.total:
+            sigterm.keep()
+            if looks or slots.differs or shared.weights.otherwise:
+                self.own.look(sys._getframe().f_back)  # noqa: SLF001
+                self._refuse_if_it_differs()
+            if looks == 1 and (stuck := self.own.stuck()):
+                self._say_once(
+                    f"{stuck} changes with each step and is not tracked: workers that come later, and resumed "
+                    "runs, begin with another one. Give it to ring.track"
+                )
+            self.replica.begin(slots.step)
+            if looks:  # at the beginning, and when the script has gone through a step
+                looks -= 1
+                frame = sys._getframe().f_back  # noqa: SLF001
+                self.batches.scripts = script_random_generators.kept_by_script(frame, self._tracked.others)
+            first = slots.step - self.accumulation.done  # who joins may do so after some of a step's rounds
+            self.begin_data()
+            step = self.current = Step(self, first)
+            self.stage = "before"
+            try:
+                with added_already(() if self._brought is None else self._tracked.others.values()):
+                    yield step
+            except GeneratorExit:  # a `break`, or an error: who uses the ring next knows which
+                self.broken_off = True
+                raise
+            step.check_finished()
+            self.check.left(step.index)
+            slots.step = step.index + 1
+        self._refuse_if_it_differs()
+        self.current = None
+        self.ending.after_last_step()
+
+    def begin_data(self) -> None:
+        """Seed for the step that begins, and have its epoch's order drawn if that is not known."""
+        self.batches.begin(self.slots.step - self.accumulation.done)
+        self._orders.begin(self.slots.step, self._engine.ledger)
+
+    def _refuse_if_it_differs(self) -> None:
+        """This worker is known to compute other bits, and its script has gone through a step since; raises if so."""
+        if self.slots.differs:
+            self.slots.refuse(self.own.changing())
+
+    def work_on(self, step: Step) -> Generator[Any]:
+        """Compute slots as they are handed out until the step's result is there; yields micro-batches."""
+        if step is not self.current:
+            raise UsageError(
+                f"step {step.index} is over, and with it its micro-batches", hint="go through them inside the step"
+            )
+        if step.complete:
+            if step.rounds > 1:
+                raise UsageError(
+                    f"step {step.index} took {step.rounds} rounds, and its micro-batches were asked for again",
+                    hint="a step that is gone through several times (L-BFGS, SAM) takes one round: no accumulate",
+                )
+            self._tracked.settings.before_micro_batches()
+            yield from further_pass(step, self.shared, self.batches, self._flat, self.slots)
+            self._tracked.settings.after_micro_batches()
+            step.passes += 1
+            self.batches.settle(step.index, step.passes)
+            return
+        self._enter(step, sys._getframe().f_back)  # noqa: SLF001 - the script's
+        while not step.complete:
+            match self.take(step):
+                case Compute(number, slot, orphan):
+                    yield from self._compute(step, number, slot, orphan=orphan)
+                case Rehearse(number, slot):
+                    yield from self._hand_out_apart(step, number, slot)
+                    self.slots.end_rehearsal(step, number)
+                case Audit(number, slot):
+                    yield from self._hand_out_apart(step, number, slot)
+                    self.slots.end_audit(step, number, slot)
+                case Apply(number, result):
+                    yield from self._complete(step, number, result)
+                case Begin(number):
+                    self._jump(step, number)
+                case Done():
+                    raise self.ending.overruled()
+                case never:
+                    assert_never(never)
+
+    def _enter(self, step: Step, frame: FrameType | None) -> None:
+        """The script has come to the loop over the micro-batches."""
+        if self.accumulation.done:
+            step.index = self.replica.position
+        self.check.entered(step.index)
+        if self._brought is not None and self._brought.step == step.index:
+            # it was taken here, after what the script does before this loop: which this script has now done again
+            self.replica.put_back(self._brought)
+        self._brought = None
+        self.replica.enter(step.index)
+        self.own.enter(step, frame)
+        self.timeline.mark("step.script")
+
+    def _complete(self, step: Step, number: int, result: Result) -> Generator[Any]:
+        """The step's result is there."""
+        first = self.done == 0 or self.batches.ends_epoch(number - 1)
+        to_be_had = number == step.index and self.batches.auditable(number)
+        if step.given == 0 and to_be_had and self.own.wants_batch(number, first=first):
+            yield from self._once_more(step, number, 0)
+        self._apply(step, number, result)
+
+    def _compute(self, step: Step, number: int, slot: int, *, orphan: bool) -> Generator[Any]:
+        began = time.monotonic()
+        yield from self._hand_out(step, number, slot)
+        caught = ""
+        if self.slots.left_out(step) and self._bus is not None and self.own.goes_on:
+            # for a reason that all workers share, or is it this one's?
+            with ErrorListener(sys._getframe().f_back) as listener:  # noqa: SLF001 - the script's
+                yield from self._hand_out(step, number, slot, again=True)
+            if self.slots.left_out(step):
+                caught = listener.error
+            else:
+                script_misuse.tell(
+                    "caught", "the script has caught an error in a micro-batch, which was computed once more"
+                )
+        doubted = self.own.changed(number)
+        digest = self.slots.end(step, number, slot, told=doubted, caught=caught)
+        if doubted and (yield from self._once_more(step, number, slot)) != digest:
+            names = self.own.batches.put_back()
+            if (yield from self._once_more(step, number, slot)) == digest:
+                micro_batch_changes.refuse(number, names)
+        seconds = time.monotonic() - began
+        self._gauge.slot_took(seconds)
+        if orphan:
+            trace = self._engine.report.trace
+            self.shared.outlet.span("step.recompute", began, began + seconds, trace, step=number, slot=slot)
+
+    def _hand_out(self, step: Step, number: int, slot: int, *, again: bool = False) -> Generator[Any]:
+        """The script computes a slot that is ours."""
+        batch = self.slots.begin(step, number, slot, again=again)
+        self.timeline.fetched(slot)
+        self.check.handed_out(number)
+        self.own.watch()
+        try:
+            if not self.slots.empty:
+                yield batch
+        except GeneratorExit:  # the script only looked at it, or begins the loop anew
+            self.slots.give_up(slot)
+            raise
+        self.check.computed()
+        self.timeline.computed()
+
+    def _hand_out_apart(self, step: Step, number: int, slot: int) -> Generator[Any]:
+        """The script computes a slot whose gradient is not used."""
+        batch = self.slots.rehearse(step, number, slot)
+        self.timeline.fetched(slot)
+        if not self.slots.empty:
+            yield batch
+        self.timeline.computed()
+
+    def _once_more(self, step: Step, number: int, slot: int) -> Generator[Any, None, int]:
+        """Have a slot computed again whose gradient is not used; returns its digest."""
+        yield from self._hand_out_apart(step, number, slot)
+        return self.slots.end_apart(step, number, slot)
+
+    def _jump(self, step: Step, number: int) -> None:
+        """A state was received: that before another step, or before this one."""
+        if number != step.index:  # the script has not gone through the steps between
+            self.shared.since = number
+        step.index = number
+
+    def _apply(self, step: Step, number: int, result: Result) -> None:
+        of, settled, rounds = result.of, result.of.settled, self.accumulation
+        self.timeline.result(number, of.generation, opens=of.owners[-1].worker == self.context.worker)
+        self.batches.applied(number, settled.lanes)
+        rounds.gradients.whole = not settled.goes_on
+        summary = self.replica.apply(number, result, rounds.gradients if rounds.terms else None)
+        rounds.add(settled, self.batches.count(number))
+        self.batches.settle(number)
+        self._arrivals.completed(number, result.of.generation)
+        self._gauge.committed(self.batches.count(number), summary.loss)
+        self._alarm.committed(result.of, summary.loss)
+        self.done = number + 1
+        if settled.goes_on:
+            step.index = self.slots.step = number + 1
+            self.replica.begin(number + 1)
+            self.replica.enter(number + 1)
+            return
+        self.stage = "after"
+        whole = rounds.end()
+        step.take(summary, whole.metrics, whole.nonfinite)
+        step.rounds, step.batch, step.noise = whole.rounds, whole.samples, whole.noise
+        step.generation = of.generation
+        step.complete = True
+        self.check.applied(number, summary, logged=bool(whole.metrics), finite=not whole.nonfinite)
+        self.shared.enter("user")
+
+    def _take_data(self, sent: bytes, step: int) -> bytes:
+        """The state before `step` has come, with where the run stands in its data, and variables of the script's."""
+        script = take_position(self.batches, sent, step)
+        if self.batches.over():
+            self.shared.run_out(step)
+        return script
+
+    def take(self, step: Step | None) -> Compute | Rehearse | Audit | Apply | Begin | Done:
+        """Next work for the loop; copies, loads and restores are done on the way. `Begin`: the state is that step's."""
+        shared = self.shared
+        while True:
+            match next_task.take(shared):
+                case Leave(reason):
+                    self.over = True
+                    raise Left(reason)
+                case ComeBack():
+                    if shared.whole:
+                        self.replica.left_behind()
+                    self._engine.come_back()
+                case Restore():
+                    self.replica.restore(self._engine.ledger)
+                    self.own.restore(self._take_data(self.replica.origin.script, self.replica.position))
+                case Load(copy):
+                    self.replica.load(copy, self._engine.ledger, self.own.changing())
+                    self.own.expect(self._take_data(copy.script, copy.step))
+                    if step is not None:
+                        self.replica.begin(copy.step)
+                        self.own.take_over()
+                    else:
+                        self._brought = copy
+                    return Begin(copy.step)
+                case Copy(number):
+                    self.replica.copy_for_learners(
+                        number, self._engine.ledger, lambda: with_position(self.batches, self.own.export())
+                    )
+                case Verify(number):
+                    self.replica.verify(number)
+                case Compute() | Rehearse() | Audit() | Apply() | Begin() | Done() as work:
+                    return work
+                case never:
+                    assert_never(never)
