@@ -87,7 +87,7 @@ bench: setup  ## Run the benchmarks
 
 # Not into .venv: what we are compared with is no part of the project.
 bench-peers: setup  ## Install torchft for the benchmarks, in an environment outside this folder
-	$(BIN)/python bench/torchft_venv.py
+	$(BIN)/python bench/harness/torchft_venv.py
 
 coverage: setup  ## Run the tests with coverage, in every process they start
 	$(BIN)/coverage run $(BIN)/pytest

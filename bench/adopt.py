@@ -23,9 +23,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
-from offspring import Offspring
-from public_scripts import SCRIPTS, Public, prepare
+from harness import machine
+from harness.offspring import Offspring
+from harness.public_scripts import SCRIPTS, Public, prepare
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
 from support.saved_files import saved_files

@@ -24,10 +24,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-import machine
-from job import Job, Log, wait_for
-from offspring import Offspring
-from steplog import Reader, newest, restarted_at
+from harness import machine
+from harness.job import Job, Log, wait_for
+from harness.offspring import Offspring
+from harness.steplog import Reader, newest, restarted_at
 
 from reknit.events import CheckpointRestored, JobFinished, NodePulse, WorkerRegistered, WorkerStarted, WorldChanged
 
@@ -105,7 +105,7 @@ def main() -> int:
         epilog=f"Exit status 1 if a next step took more than {BAR_SECONDS:g} s, more than {BAR_STEPS} steps were lost, "
         "or the final state is not that of the calm run.",
     )
-    parser.add_argument("--model", default="language", help="of scripts/workloads.py")
+    parser.add_argument("--model", default="language", help="of workloads/models.py")
     parser.add_argument("--epochs", type=int, default=4)
     parser.add_argument("--kills", type=int, default=3)
     parser.add_argument("--seed", type=int, default=0)

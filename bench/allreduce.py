@@ -21,10 +21,10 @@ from multiprocessing.connection import Connection, Listener, wait
 from pathlib import Path
 from typing import Any
 
-import machine
-from hosts import Host
-from job import SCRIPTS
-from offspring import Offspring
+from harness import machine
+from harness.hosts import Host
+from harness.job import SCRIPTS
+from harness.offspring import Offspring
 
 LIMIT = 0.9
 FLOATS = (1_000, 250_000, 4_000_000, 25_000_000)

@@ -24,10 +24,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import machine
 import torch
-from job import Job, NotInTime, wait_for
-from offspring import Offspring
+from harness import machine
+from harness.job import Job, NotInTime, wait_for
+from harness.offspring import Offspring
 
 from reknit.events import WorkerDiverged, WorkerRefused
 from reknit.worker.collective.redundant_computation import EVERY, due

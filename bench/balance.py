@@ -33,11 +33,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import machine
-from job import SCRIPTS, Job, NotInTime, wait_for
-from offspring import Offspring
-from processor_shares import NoControlGroups, held_to
-from steplog import Done, Reader
+from harness import machine
+from harness.job import SCRIPTS, Job, NotInTime, wait_for
+from harness.offspring import Offspring
+from harness.processor_shares import NoControlGroups, held_to
+from harness.steplog import Done, Reader
 
 BAR = 1.4
 """Lowest ratio, to the even split and to DDP."""

@@ -28,10 +28,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import machine
 import psutil
-from job import NAME, SCRIPTS, Job, NotInTime, wait_for
-from offspring import Offspring
+from harness import machine
+from harness.job import NAME, SCRIPTS, Job, NotInTime, wait_for
+from harness.offspring import Offspring
 
 from reknit.events import CheckpointCommitted
 

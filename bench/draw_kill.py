@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from steplog import Done, Reader
+from harness.steplog import Done, Reader
 
 BEFORE, AFTER = 1.0, 12.0
 """Seconds that are shown."""

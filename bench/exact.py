@@ -28,12 +28,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import machine
-import random_history
-from histories import EPOCHS, HISTORIES, NOISE, QUICK, STEPS, History
-from job import SCRIPTS, Job, NotInTime, wait_for
-from offspring import Offspring
-from stage import WITHIN, DidNotHappen, Stage
+from harness import machine, random_history
+from harness.histories import EPOCHS, HISTORIES, NOISE, QUICK, STEPS, History
+from harness.job import SCRIPTS, Job, NotInTime, wait_for
+from harness.offspring import Offspring
+from harness.stage import WITHIN, DidNotHappen, Stage
 
 from reknit.events import JobFinished, StepsCommitted, WorldChanged
 from reknit.ledger.exactly_once import verify

@@ -28,12 +28,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
 import psutil
-from crowd import BEAT, WITHIN, Crowd
-from figures import median_and_max, quantiles
-from job import NAME, Job, Log, wait_for
-from offspring import Offspring
+from harness import machine
+from harness.crowd import BEAT, WITHIN, Crowd
+from harness.figures import median_and_max, quantiles
+from harness.job import NAME, Job, Log, wait_for
+from harness.offspring import Offspring
 
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (

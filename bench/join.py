@@ -26,11 +26,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
-from figures import median_and_max
-from job import NAME, Job, wait_for
-from offspring import Offspring
-from steplog import Done, Reader, active_at, excess_gap, gaps_over, newest, step_seconds, whole
+from harness import machine
+from harness.figures import median_and_max
+from harness.job import NAME, Job, wait_for
+from harness.offspring import Offspring
+from harness.steplog import Done, Reader, active_at, excess_gap, gaps_over, newest, step_seconds, whole
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread

@@ -25,9 +25,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from figures import median_and_max
-from job import NAME, Job, NotInTime, wait_for
-from offspring import Offspring
+from harness.figures import median_and_max
+from harness.job import NAME, Job, NotInTime, wait_for
+from harness.offspring import Offspring
 
 from reknit.bus.bus import Received
 from reknit.events import LeaseGranted, ShardsReported, WorkerStarted

@@ -20,11 +20,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import machine
 from allreduce import Group
-from hosts import Host, Hosts, NoNetworks, own_network
-from job import SCRIPTS
-from offspring import Offspring
+from harness import machine
+from harness.hosts import Host, Hosts, NoNetworks, own_network
+from harness.job import SCRIPTS
+from harness.offspring import Offspring
 
 LIMIT = 0.8
 

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
-from job import Job, Log, NotInTime, wait_for
-from offspring import Offspring
+from harness import machine
+from harness.job import Job, Log, NotInTime, wait_for
+from harness.offspring import Offspring
 
 from reknit.bus.bus import Received
 from reknit.events import Alert, StepsCommitted, WorldChanged

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-import machine
+from harness import machine
 
 LIMIT = 0.1
 TEST = "tests/infra/test_slurm.py::test_a_job_of_higher_priority_takes_a_node_and_gives_it_back"

@@ -44,17 +44,15 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
-import restart_throughput
-import torchft_venv
-from figures import median_and_max
-from hosts import NoNetworks, own_network
-from job import NotInTime
-from offspring import Offspring
-from shock import Shock, System, befall, until_whole
-from system_reknit import Importing, Reknit, Restarted, RestartedImporting
-from system_torchft import Torchft, TunedTorchft
-from system_torchrun import Torchrun, TorchrunImporting
+from harness import machine, restart_throughput, torchft_venv
+from harness.figures import median_and_max
+from harness.hosts import NoNetworks, own_network
+from harness.job import NotInTime
+from harness.offspring import Offspring
+from harness.shock import Shock, System, befall, until_whole
+from harness.system_reknit import Importing, Reknit, Restarted, RestartedImporting
+from harness.system_torchft import Torchft, TunedTorchft
+from harness.system_torchrun import Torchrun, TorchrunImporting
 
 
 @dataclass(frozen=True)

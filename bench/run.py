@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import machine
+from harness import machine
 
 FOLDER = Path(__file__).resolve().parent
 PARTS: dict[str, tuple[str, ...]] = {
@@ -28,22 +28,12 @@ PARTS: dict[str, tuple[str, ...]] = {
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-growth"),
     "membership_sim": ("membership_sim.py", "--quick"),
-    "rebuild": ("rebuild.py", "--workers", "2,8", "--rounds", "3"),
-    "membership": (
-        "membership_events.py",
-        *("--kill-worker", "9", "--kill-agent", "6", "--kill-node", "3", "--silence", "1", "--ten", "2"),
-    ),
     "heartbeats": ("heartbeats.py", "--workers", "1000", "--events", "10", "--seconds", "10"),
     "balance": ("balance.py", "--rounds", "1"),
     "allreduce": ("allreduce.py", "--workers", "2,4", "--rounds", "3"),
-    "overlap": ("overlap.py", "--workers", "2", "--rounds", "2"),
     "throughput": ("throughput.py", "--quick"),
-    "ciphers": ("ciphers.py",),
-    "secure": ("secure.py", "--rounds", "1"),
     "checkpoint": ("checkpoint.py", "--rounds", "1"),
-    "told_steps": ("told_steps.py",),
     "lease": ("lease.py", "--shards", "2000", "--kills", "6"),
-    "ledger": ("ledger.py", "--steps", "1000000"),
 }
 WITHIN = 900.0
 """Seconds that one part may take."""

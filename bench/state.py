@@ -26,9 +26,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from offspring import Offspring
+from harness.offspring import Offspring
 
-SCRIPT = str(Path(__file__).resolve().parent / "scripts" / "state_workloads.py")
+SCRIPT = str(Path(__file__).resolve().parent / "workloads" / "state_workloads.py")
 RANKS = 3
 SIZES = {"ema": (400, 10), "gan": (400, 10), "contrastive": (400, 10), "fsdp": (400, 10), "distilgpt2": (10, 3)}
 """Steps and kills of each script."""

@@ -26,9 +26,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
-from job import SCRIPTS, Job, NotInTime, wait_for
-from offspring import Offspring
+from harness import machine
+from harness.job import SCRIPTS, Job, NotInTime, wait_for
+from harness.offspring import Offspring
 
 BAR = 1.0
 """Lowest ratio to DDP, one micro-batch a worker."""

@@ -30,7 +30,7 @@ from support.runs.wall_clock import WallClock
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-LONG_PATH = Path(__file__).parents[2] / "bench" / "scripts" / "long_path.sh"
+LONG_PATH = Path(__file__).parents[2] / "bench" / "workloads" / "long_path.sh"
 CABLES = {"a": (0.25, 0.5, 1000), "b": (0.25, 0.5, 1000), "c": (14.75, 0.5, 20)}
 """To the switch: milliseconds, percent lost, Mbit/s. A path has two of them."""
 AHEAD = {"a": 0, "b": 600, "c": -420}  # seconds

@@ -1,0 +1,1 @@
+"""What the benchmarks share: jobs, peer systems, injected faults and statistics."""

@@ -1,0 +1,81 @@
+"""The audit benchmark's training script: one worker may have a fault; the others note how long each step took."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from pathlib import Path
+
+import torch
+from models import WORKLOADS
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+import reknit
+
+
+class Files(Dataset[tuple[Tensor, Tensor]]):
+    """One sample a file, in the order of their names; `swapped`: two names have each other's content."""
+
+    def __init__(self, folder: Path, count: int, *, swapped: bool) -> None:
+        self.paths = [folder / f"{number:05}.pt" for number in range(count)]
+        if swapped:
+            self.paths[count // 3], self.paths[count // 2] = self.paths[count // 2], self.paths[count // 3]
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+    def __getitem__(self, number: int) -> tuple[Tensor, Tensor]:
+        x, y = torch.load(self.paths[number])
+        return x, y
+
+
+def break_products(model: nn.Module) -> None:
+    """From now on one bit of one product of the first layer is wrong, as by a damaged processor."""
+
+    def flip(_layer: nn.Module, _inputs: tuple[Tensor, ...], out: Tensor) -> Tensor:
+        wrong = out.detach().clone()
+        wrong.view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 12)
+        return out + (wrong - out.detach())
+
+    next(layer for layer in model.modules() if isinstance(layer, nn.Linear)).register_forward_hook(flip)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--fault", choices=["none", "product", "files"], default="none")
+    parser.add_argument("--worker", default="n0-1", help="who has it")
+    parser.add_argument("--from-step", type=int, default=0, help="first step with a wrong product")
+    parser.add_argument("--files", type=int, default=0, help="samples that are read from files; 0: from memory")
+    parser.add_argument("--slots", type=int, default=4)
+    parser.add_argument("--steps", type=int, default=400)
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    workload = WORKLOADS["mlp"]
+    model, data = workload.model(), workload.data()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    took, began = [], 0.0
+    with reknit.join() as ring:
+        faulty = ring.id == args.worker
+        if args.files:
+            data = Files(args.folder / "samples", args.files, swapped=faulty and args.fault == "files")
+        ring.track(model=model, optimizer=optimizer)
+        for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
+            if faulty and args.fault == "product" and step.index == args.from_step:
+                break_products(model)
+            for x, y in step:
+                step.backward(workload.loss(model(x), y))
+            optimizer.step()
+            now = time.perf_counter()
+            took.append(now - began)
+            began = now
+            if step.index + 1 == args.steps:
+                break
+        if ring.lead:
+            (args.folder / "took.json").write_text(json.dumps(took))
+
+
+if __name__ == "__main__":
+    main()

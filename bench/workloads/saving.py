@@ -1,0 +1,184 @@
+"""The checkpoint benchmark's training script: one loop, whose state one of several systems saves every so many steps.
+
+It writes when each step ended and when each save was durable; with `--restore` it loads what was saved instead.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from models import WORKLOADS, Workload
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, TensorDataset
+
+WIDTH = 1024
+
+
+def stack(mb: int) -> Workload:
+    """Linear layers whose weights are, with the two moments of Adam, about so many MB."""
+
+    def model() -> nn.Module:
+        torch.manual_seed(0)
+        count = max(1, round(mb * 1e6 / (3 * 4 * WIDTH * (WIDTH + 1))))
+        return nn.Sequential(*(part for _ in range(count) for part in (nn.Linear(WIDTH, WIDTH), nn.ReLU())))
+
+    def data() -> Dataset[tuple[Tensor, ...]]:
+        draw = torch.Generator().manual_seed(1)
+        return TensorDataset(torch.randn(1024, WIDTH, generator=draw), torch.randint(WIDTH, (1024,), generator=draw))
+
+    return Workload(model, data, nn.functional.cross_entropy)
+
+
+def sync(path: Path) -> None:
+    """Make a file durable, as `torch.save` and safetensors don't."""
+    fd = os.open(path, os.O_RDONLY)
+    os.fsync(fd)
+    os.close(fd)
+
+
+def whole(model: nn.Module, optimizer: Optimizer) -> dict[str, Any]:
+    return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+
+
+def flat(model: nn.Module, optimizer: Optimizer) -> dict[str, Tensor]:
+    """All tensors, each by a name of its own: safetensors keeps nothing else."""
+    moments = {f"{n}.{name}": t for n, one in optimizer.state_dict()["state"].items() for name, t in one.items()}
+    return {**model.state_dict(), **moments}
+
+
+def save(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Future[Any]:
+    """Save as the system's pages say; the future is done when all is on disk."""
+    if system == "dcp":
+        import torch.distributed.checkpoint as dcp
+
+        future: Any = dcp.async_save(whole(model, optimizer), checkpoint_id=path, no_dist=True)
+        return getattr(future, "upload_completion", future)
+    path.mkdir()
+    if system == "torch_save":
+        torch.save(whole(model, optimizer), path / "state")
+    else:
+        from safetensors.torch import save_file
+
+        save_file(flat(model, optimizer), path / "state")
+    sync(path / "state")
+    done: Future[Any] = Future()
+    done.set_result(None)
+    return done
+
+
+def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> None:
+    """Load it, in the same way."""
+    if system == "reknit":
+        from reknit.checkpoint.restore import read_checkpoint
+        from reknit.worker.state import serialization
+        from reknit.worker.state.tracked import Tracked
+
+        restored = read_checkpoint(path)
+        serialization.load(Tracked(model=model, optimizer=optimizer), restored.layout, restored.memory)
+    elif system == "dcp":
+        import torch.distributed.checkpoint as dcp
+
+        dcp.load(whole(model, optimizer), checkpoint_id=path, no_dist=True)  # into the tensors that are there
+    elif system == "torch_save":
+        state = torch.load(path / "state", weights_only=True)
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
+    else:
+        from safetensors.torch import load_file
+
+        loaded = load_file(path / "state")
+        with torch.no_grad():
+            for name, tensor in flat(model, optimizer).items():
+                tensor.copy_(loaded[name])
+
+
+def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+    """Train under `reknit run`, which saves."""
+    import reknit
+
+    model = workload.model()
+    optimizer = optimizer_of(model.parameters())
+    ended: list[float] = []
+    with reknit.join() as ring:
+        ring.track(model=model, optimizer=optimizer)
+        micro_batch = workload.batch // args.slots
+        for step in ring.steps(workload.data(), micro_batch=micro_batch, slots=args.slots, epochs=1_000_000):
+            for x, y in step:
+                step.backward(workload.loss(model(x), y))
+            optimizer.step()
+            ended.append(time.time())
+            if len(ended) == args.steps:
+                break
+    (Path(args.folder) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
+
+
+def train_alone(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+    """Train in a plain loop, and save in it."""
+    model = workload.model()
+    optimizer = optimizer_of(model.parameters())
+    ended: list[float] = []
+    durable: dict[int, float] = {}
+    saving: Future[Any] | None = None
+    while len(ended) < args.steps:
+        for x, y in DataLoader(workload.data(), workload.batch, shuffle=True):
+            optimizer.zero_grad()
+            workload.loss(model(x), y).backward()
+            optimizer.step()
+            ended.append(time.time())
+            step = len(ended)
+            if step == args.steps:
+                break
+            if step % args.every == 0:
+                if saving is not None:
+                    saving.result()
+                saving = save(args.system, model, optimizer, Path(args.folder) / f"saved-{step}")
+                saving.add_done_callback(lambda _, step=step: durable.update({step: time.time()}))
+    if saving is not None:
+        saving.result()
+    (Path(args.folder) / "alone.ended").write_text(json.dumps({"ended": ended, "durable": durable}))
+
+
+def restore(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+    """Load from disk, not from the kernel's memory, into a model that has everything but the right values."""
+    model, path = workload.model(), Path(args.restore)
+    optimizer = optimizer_of(model.parameters())
+    for parameter in model.parameters():
+        parameter.grad = torch.zeros_like(parameter)
+    optimizer.step()
+    for file in (file for file in path.rglob("*") if file.is_file()):
+        with file.open("rb") as opened:
+            os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    began = time.perf_counter()
+    load(args.system, model, optimizer, path)
+    (Path(args.folder) / "restored").write_text(str(time.perf_counter() - began))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("folder")
+    parser.add_argument("--system", choices=("reknit", "dcp", "torch_save", "safetensors"), required=True)
+    parser.add_argument("--mb", type=int, default=0, help="0: the transformer of the throughput benchmark")
+    parser.add_argument("--steps", type=int, default=64)
+    parser.add_argument("--every", type=int, default=16)
+    parser.add_argument("--slots", type=int, default=1)
+    parser.add_argument("--restore", default="")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    workload = stack(args.mb) if args.mb else WORKLOADS["transformer"]
+    act = restore if args.restore else train_reknit if args.system == "reknit" else train_alone
+    momentum = partial(torch.optim.SGD, lr=0.01, momentum=0.9)  # as in the throughput benchmark
+    act(workload, torch.optim.Adam if args.mb else momentum, args)
+
+
+if __name__ == "__main__":
+    main()
