@@ -1,4 +1,4 @@
-"""torchft in an environment of its own, outside the project: `python bench/harness/torchft_venv.py` (`make bench-peers`).
+"""Installs torchft into a separate virtual environment. `make bench-peers` runs this file.
 
 It must never end in the project's environment or lock. The environment lies in the user's cache folder, so that it is
 made once; `recovery.py --torchft-python PATH` takes another one.
