@@ -25,10 +25,10 @@ from offspring import Offspring
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
-from reknit.cli.commands.cluster.up import read_up
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, Mark
 from reknit.events import Event
+from reknit.launcher.shared_control_plane import read_up
 from reknit.runtime.errors import ControlPlaneUnreachable
 
 T = TypeVar("T")

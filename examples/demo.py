@@ -307,7 +307,7 @@ def play(stage: Stage, epochs: int, victim: int, show: Callable[[str], None]) ->
         show("the run was over before the replacement computed (a cold start?): once more, and twice as long")
         stage.job, epochs = f"{JOB}-{attempt + 1}", 2 * epochs
     proof = stage.json("ledger", "verify", "--job", stage.job)
-    spans = stage.json("trace", "--job", stage.job, "--last", "100000")
+    spans = stage.json("debug", "trace", "--job", stage.job, "--last", "100000")
     show("the same training, calm, with one worker")
     _, calm = train(stage, epochs, None, show)
     story = tell(Log(rows, kill), kill, spans)
@@ -366,7 +366,7 @@ def main() -> int:
     else:
         narrate(story)
         if args.keep:
-            print(f"\n  the records are in {home}: REKNIT_HOME={home} reknit trace --job {stage.job}")
+            print(f"\n  the records are in {home}: REKNIT_HOME={home} reknit debug trace --job {stage.job}")
     return 0 if all(story["checks"].values()) else 1
 
 

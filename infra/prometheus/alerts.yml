@@ -43,7 +43,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Job {{ $labels.job_name }} waits for nodes: `reknit world --job {{ $labels.job_name }}` says for what."
+          summary: "Job {{ $labels.job_name }} waits for nodes: `reknit status --membership --job {{ $labels.job_name }}` says for what."
 
       - alert: ReknitWorkersFailOften
         expr: sum by (job_name) (increase(reknit_worker_failures_total[1h])) > 10

@@ -15,6 +15,8 @@ from typing import Any
 
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
+from reknit.config.resolve import from_environment
+from reknit.config.settings import MonitorSettings
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import UsageError
@@ -31,7 +33,7 @@ from .notifications import silencing
 from .notifications.notice import Notice
 from .notifications.notifier import Notifier
 from .notifications.recipients import recipients
-from .page_server.access_token import TOKEN_FILE, token_from
+from .page_server.access_token import token_from
 from .page_server.output import worker_output
 from .page_server.routes import Jobs
 from .providers.provider import Wanted
@@ -47,8 +49,9 @@ def main() -> None:
 
 
 async def _run() -> None:
-    notifier = Notifier(recipients(os.environ))
-    provision = Provision(os.environ)
+    settings = from_environment(MonitorSettings, os.environ)
+    notifier = Notifier(recipients(settings))
+    provision = Provision(settings)
     me = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
 
     async def act(bus: Bus, _job: str, action: Any) -> None:
@@ -68,7 +71,7 @@ async def _run() -> None:
 
         others = OtherProcesses()
         figures = Figures(lambda: runner.states, time.monotonic, others, notifier.senders)
-        async with notifier.sending(raised), provision.tasks, Tasks() as tasks, _page(bus, runner, figures):
+        async with notifier.sending(raised), provision.tasks, Tasks() as tasks, _page(bus, runner, figures, settings):
             tasks.start(others.ask_on(bus))
             yield
 
@@ -107,27 +110,29 @@ def _status_answer(runner: Runner[View]) -> Any:
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 
-def _token() -> str:
+def _token(file: str) -> str:
     """Return the token for actions; without one the page only shows, and alerts go on."""
     try:
-        return token_from(os.environ)
+        return token_from(file)
     except UsageError as error:
         _log.error("the page only shows", reason=str(error), hint=error.hint)
         return ""
 
 
-def _page(bus: Bus, runner: Runner[View], figures: Figures) -> AbstractAsyncContextManager[None]:
+def _page(
+    bus: Bus, runner: Runner[View], figures: Figures, settings: MonitorSettings
+) -> AbstractAsyncContextManager[None]:
     """Serve the page, the metrics and the probes while inside."""
     jobs = Jobs(
         views=lambda: runner.states,
         clock=time.monotonic,
-        token=_token(),
+        token=_token(settings.monitor_token_file),
         publish=bus.publish,
         output=functools.partial(worker_output, bus),
         secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
 
     def listens(address: str, port: int) -> None:
-        runner.about.update(http=address, port=port, token_file=os.environ.get(TOKEN_FILE, ""))
+        runner.about.update(http=address, port=port, token_file=settings.monitor_token_file)
 
-    return serving(application(jobs, figures, lambda: runner.ready and bus.connected), listens)
+    return serving(application(jobs, figures, lambda: runner.ready and bus.connected), settings, listens)

@@ -1,10 +1,9 @@
-"""Serves the monitor's endpoints on the port that the environment names, or on a free one, and says where."""
+"""Serves the monitor's endpoints on the port of the setting `monitor_port`, or on a free one, and says where."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -16,12 +15,11 @@ from reknit.bus import timer_coalescing
 from reknit.config.discovery.address import join
 from reknit.config.discovery.address_family import family_of, loopback
 from reknit.config.home import write_private
+from reknit.config.settings import MonitorSettings
+from reknit.config.value_types import Port, convert
 from reknit.runtime import log
 from reknit.runtime.errors import UsageError
 
-PORT = "REKNIT_MONITOR_PORT"
-PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
-HOST = "REKNIT_MONITOR_HOST"
 BIND_AGAIN = 5.0
 _log = log.get("monitor")
 
@@ -41,14 +39,16 @@ class _Server(uvicorn.Server):
 
 
 @contextlib.asynccontextmanager
-async def serving(app: Starlette, listens: Callable[[str, int], None]) -> AsyncIterator[None]:
+async def serving(
+    app: Starlette, settings: MonitorSettings, listens: Callable[[str, int], None]
+) -> AsyncIterator[None]:
     """Serve while inside; that it cannot be served never ends the process.
 
     `listens` is called with the address (http://host:port) and the port once there is one.
     """
     config = uvicorn.Config(app, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1)
     server = _Server(config)
-    task = asyncio.create_task(_serve(server, listens))
+    task = asyncio.create_task(_serve(server, settings, listens))
     try:
         yield
     finally:
@@ -59,62 +59,60 @@ async def serving(app: Starlette, listens: Callable[[str, int], None]) -> AsyncI
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _serve(server: _Server, listens: Callable[[str, int], None]) -> None:
+async def _serve(server: _Server, settings: MonitorSettings, listens: Callable[[str, int], None]) -> None:
     said = ""
-    host = os.environ.get(HOST) or loopback()
+    host = settings.monitor_host or loopback()
     while True:
         try:
-            listener = _where_it_was(host) or listen(host, os.environ.get(PORT, "0"))
+            listener = _where_it_was(host, settings) or listen(host, settings.monitor_port)
             break
         except UsageError as error:
             if str(error) != said:
                 said = str(error)
                 _log.error("no page", reason=said, hint=error.hint)
-                write_page(f"{said}; {error.hint}")
+                write_page(settings.monitor_port_file, f"{said}; {error.hint}")
             await asyncio.sleep(BIND_AGAIN)
     port = listener.getsockname()[1]
     address = f"http://{join(host, port)}"
     listens(address, port)
-    write_page(str(port))
+    write_page(settings.monitor_port_file, str(port))
     _log.info("page", url=address)
     await server.serve(sockets=[listener])
 
 
-def _where_it_was(host: str) -> socket.socket | None:
+def _where_it_was(host: str, settings: MonitorSettings) -> socket.socket | None:
     """Listen on the port that the process before this one had, if any will do: pages that are open find us again."""
-    file = Path(os.environ.get(PORT_FILE, ""))
-    if os.environ.get(PORT, "0") != "0" or not file.is_file():
+    file = Path(settings.monitor_port_file)
+    if settings.monitor_port or not file.is_file():
         return None
     try:
-        return listen(host, file.read_text().strip())
-    except (OSError, UsageError):
+        return listen(host, convert(file.read_text(), Port))
+    except (OSError, ValueError, UsageError):
         return None
 
 
-def listen(host: str, port: str) -> socket.socket:
+def listen(host: str, port: int) -> socket.socket:
     """Return a listening socket; port 0: a free one. A UsageError names port and option."""
-    if not port.isdecimal() or int(port) > 65535:
-        raise UsageError(f"{PORT} is {port!r}, no port number", hint="0 picks a free port")
     try:
         listener = socket.socket(family_of(host))
     except OSError as error:
-        raise UsageError(f"cannot listen on {host!r}: {error.strerror}", hint=f"set {HOST}") from error
+        raise UsageError(f"cannot listen on {host!r}: {error.strerror}", hint="set REKNIT_MONITOR_HOST") from error
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        listener.bind((host, int(port)))
+        listener.bind((host, port))
         listener.listen(128)
     except OSError as error:
         listener.close()
         raise UsageError(
-            f"cannot listen on {join(host, int(port))}: {error.strerror}", hint=f"set {PORT}; 0 picks a free port"
+            f"cannot listen on {join(host, port)}: {error.strerror}",
+            hint="set REKNIT_MONITOR_PORT; 0 picks a free port",
         ) from error
     listener.setblocking(False)
     return listener
 
 
-def write_page(text: str) -> None:
-    """Write the port, or why there is none, into the file that REKNIT_MONITOR_PORT_FILE names, all at once."""
-    name = os.environ.get(PORT_FILE, "")
+def write_page(name: str, text: str) -> None:
+    """Write the port, or why there is none, atomically to the file ``name``. An empty name writes nothing."""
     if not name:
         return
     try:

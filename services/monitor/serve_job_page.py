@@ -15,6 +15,8 @@ import time
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
+from reknit.config.resolve import from_environment
+from reknit.config.settings import MonitorSettings
 from reknit.events import AnyPulse
 from reknit.runtime import log
 from reknit.service_runner.service import run_process, told_of
@@ -39,6 +41,7 @@ def main() -> None:
 
 async def _run(job: str, *, live: bool) -> None:
     log.setup("page")
+    settings = from_environment(MonitorSettings, os.environ)
     ended = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
@@ -61,14 +64,14 @@ async def _run(job: str, *, live: bool) -> None:
     jobs = Jobs(
         views=lambda: views,
         clock=time.monotonic,
-        token=token_from(os.environ),
+        token=token_from(settings.monitor_token_file),
         publish=bus.publish if live else None,
         output=functools.partial(worker_output, bus if live else None),
         live=live,
         secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
     figures = Figures(jobs.views, jobs.clock)
-    async with serving(application(jobs, figures, lambda: True), lambda _address, _port: None):
+    async with serving(application(jobs, figures, lambda: True), settings, lambda _address, _port: None):
         await ended.wait()
     await bus.close()
 

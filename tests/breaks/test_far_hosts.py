@@ -122,7 +122,7 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
             if which:
                 brokers[name] = broker(place, hosts, hosts.hosts[name])
                 brokers[name].until("Server is ready")
-        worlds = json.loads("".join(place.call("world", "--history", "--json", *log, wrap=near).out))
+        worlds = json.loads("".join(place.call("status", "--membership", "--history", "--json", *log, wrap=near).out))
         assert [worker for world in worlds for worker in world["removed"]] == ["b-0", "b-0"]
         place.call("stop", *log, wrap=near)
         place.call("ledger", "verify", *log, wrap=near)

@@ -100,7 +100,7 @@ def test_a_node_that_flaps_is_held_back_and_comes_in_at_last(run: Training) -> N
     held = run.events("node.held", since)
     assert {e["node"] for e in held} == {node}
     assert {e["cause"] for e in held} == {"flapping"}
-    assert next(n for n in run.json("nodes") if n["node"] == node)["flaps"] >= 3
+    assert next(n for n in run.json("status", "--nodes") if n["node"] == node)["flaps"] >= 3
 
 
 # ----------------------------------------------------------------------------------------------------- the proof

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from reknit.cli.commands.inspect import trace
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobSubmitted
-from reknit.launcher import local_addresses
-from reknit.launcher.enter_job import size, workers_of
+from reknit.launcher import local_addresses, trace_files
+from reknit.launcher.enter_job import size
 from reknit.launcher.find_or_start_broker import given
 from reknit.launcher.find_script import find
-from reknit.launcher.run_spec import random_name
+from reknit.launcher.run_spec import random_name, workers_of
 from reknit.runtime.errors import UsageError
 
 
@@ -146,24 +145,24 @@ def test_traces_in_order_with_depths_and_a_torn_last_line(tmp_path: Path) -> Non
         span("checkpoint.asked", 19_000_000, 19_100_000, of="w", error="the disk is full"),
     ]
     (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines) + '\n{"name": "to')
-    spans = trace._read(tmp_path / "a.jsonl")
+    spans = trace_files._read(tmp_path / "a.jsonl")
     assert len(spans) == 7
-    found = trace.newest(spans, 3)
+    found = trace_files.newest(spans, 3)
     names = [["root", "child", "grandchild"], ["checkpoint.asked"], ["newer", "newer too"]]
     assert [[s.name for s in group] for group in found] == names
     assert found[1][0].reason == "the disk is full"
-    assert [s.trace for s in trace.newest(spans, 1, every=True)[0]] == ["v"]
-    assert trace.depth_of(found[0]) == {"root": 0, "child": 1, "grandchild": 2}
-    assert trace.newest([], 3) == []
+    assert [s.trace for s in trace_files.newest(spans, 1, every=True)[0]] == ["v"]
+    assert trace_files.depth_of(found[0]) == {"root": 0, "child": 1, "grandchild": 2}
+    assert trace_files.newest([], 3) == []
 
 
 def test_without_a_number_the_newest_death_is_drawn_and_the_join_that_follows(tmp_path: Path) -> None:
     names = ["node.started", "worker.died", "worker.started", "worker.died", "worker.started", "worker.left"]
     lines = [span(name, n * 1_000_000, n * 1_000_000 + 1, of=str(n)) for n, name in enumerate(names)]
     (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(line) for line in lines))
-    spans = trace._read(tmp_path / "a.jsonl")
-    assert [group[0].trace for group in trace.newest_death(spans)] == ["3", "4"]
-    assert [group[0].trace for group in trace.newest_death(spans[:1])] == ["0"]
+    spans = trace_files._read(tmp_path / "a.jsonl")
+    assert [group[0].trace for group in trace_files.newest_death(spans)] == ["3", "4"]
+    assert [group[0].trace for group in trace_files.newest_death(spans[:1])] == ["0"]
 
 
 @pytest.mark.parametrize(("nodes", "spares", "starts"), [(1, 0, 2), (1, 1, 3), (3, 1, 2)])

@@ -1,4 +1,4 @@
-"""`reknit nodes` of a job whose agents are stopped, killed and over."""
+"""`reknit status --nodes` of a job whose agents are stopped, killed and over."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ while not gate.exists():
 
 
 def row(place: Place, node: str) -> dict[str, Any]:
-    return next(n for n in place.json("nodes", "--job", "j") if n["node"] == node)
+    return next(n for n in place.json("status", "--nodes", "--job", "j") if n["node"] == node)
 
 
 @pytest.mark.slow
@@ -40,7 +40,7 @@ def test_an_agent_that_is_stopped_or_killed_is_not_called_up(place: Place) -> No
     os.kill(agents["b"], signal.SIGSTOP)
     stopped = row(place, "b")
     assert (stopped["state"], stopped["up"]) == ("silent", True)
-    assert "no heartbeat of its agent is heard" in place.call("nodes", "--job", "j").shown
+    assert "no heartbeat of its agent is heard" in place.call("status", "--nodes", "--job", "j").shown
     os.kill(agents["b"], signal.SIGCONT)
     until(lambda: row(place, "b")["state"] == "up", "it goes on")
 

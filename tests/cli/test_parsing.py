@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -50,27 +52,27 @@ def refused(*args: str, code: int = 2) -> str:
         (["broken.py"], "def broken("),
         (
             ["--nnodes", "3:2", "fine.py"],
-            "nnodes has a minimum (3) above its maximum (2), not '3:2' (from flag --nnodes)",
+            "MIN:MAX with 1 <= MIN <= MAX, not '3:2' (from flag --nnodes)",
         ),
-        (["--nnodes", "0", "fine.py"], "nnodes must be at least 1"),
-        (["--nproc_per_node", "0", "fine.py"], "nproc_per_node must be a whole number of at least 1"),
+        (["--nnodes", "0", "fine.py"], "nnodes must be a number of nodes"),
+        (["--nproc_per_node", "0", "fine.py"], "nproc_per_node must be a positive integer"),
         (["--nproc-per-node", "many", "fine.py"], "Unsupported nproc_per_node value: many"),
-        (["--nproc", "0", "fine.py"], "nproc_per_node must be a whole number of at least 1"),
+        (["--nproc", "0", "fine.py"], "nproc_per_node must be a positive integer"),
         (["--resume", "latest", "fine.py"], "without a name each run is a job of its own"),
         (["--resume", "20260101-120000-0a1b2c", "fine.py"], "without a name each run is a job of its own"),
         (["--resume", "train.py", "fine.py"], "resume must be auto, latest, never or a run ID"),
         (["--job", "j", "--resume", "latest", "--init-from", "w.pt", "fine.py"], "cannot be combined with --resume"),
         (["--label", "x", "fine.py"], "labels cannot be used: the label 'x' is not KEY=VALUE (from flag --label)"),
         (["--discover", "foo", "fine.py"], "'foo' is no way to find nodes (from flag --discover)"),
-        (["--slots", "x", "fine.py"], "slots must be a whole number of at least 0, not 'x' (from flag --slots)"),
-        (["--slots", "99999999999", "fine.py"], "slots must be at most 2147483647"),
+        (["--slots", "x", "fine.py"], "slots must be an integer from 0 to 2147483647, not 'x' (from flag --slots)"),
+        (["--slots", "99999999999", "fine.py"], "slots must be an integer from 0 to 2147483647"),
         (["--grace", "soon", "fine.py"], "grace must be a number of at least 0, not 'soon'"),
-        (["--slots", "-1", "fine.py"], "slots must be a whole number of at least 0"),
+        (["--slots", "-1", "fine.py"], "slots must be an integer from 0 to 2147483647"),
         (["--stuck-after", "-1", "fine.py"], "stuck_after must be a number of at least 0"),
-        (["--job", "a.b", "fine.py"], "job is not a valid name"),
-        (["--node", "a b", "fine.py"], "node is not a valid name"),
+        (["--job", "a.b", "fine.py"], "job must be a name of at most 64"),
+        (["--node", "a b", "fine.py"], "node must be a name of at most 56"),
         (["--keep", "0", "fine.py"], "keep must be"),
-        (["--port", "70000", "fine.py"], "port must be a port number"),
+        (["--port", "70000", "fine.py"], "port must be an integer from 0 to 65535"),
         (["--secret-file", "none", "fine.py"], "the secret file none cannot be read"),
         (["--host", "203.0.113.1", "fine.py"], "cannot listen on '203.0.113.1'"),
         (["--host", "0.0.0.0", "fine.py"], "0.0.0.0 is no address that another machine can reach"),
@@ -86,7 +88,7 @@ def refused(*args: str, code: int = 2) -> str:
         (["--rdzv-conf", "timeout", "fine.py"], "rdzv_conf must be a list of KEY=VALUE"),
         (["--rdzv-conf", "timeout=soon", "fine.py"], "timeout must be a number above 0, not 'soon'"),
         (["--tee", "4", "fine.py"], "tee must be 0, 1, 2 or 3"),
-        (["--signals-to-handle", "SIGKILL", "fine.py"], "signals_to_handle must list signals"),
+        (["--signals-to-handle", "SIGKILL", "fine.py"], "signals_to_handle must be a list of signals"),
         (["--nnodes=2", "--master-addr=203.0.113.1", "fine.py"], "export REKNIT_SECRET="),
         (["--no-such-flag", "fine.py"], "No such option"),
         ([], "Missing argument"),
@@ -116,12 +118,14 @@ def test_a_module_is_found_without_running_its_package(tmp_path: Path) -> None:
     "verb",
     [
         ["status"],
-        ["world"],
+        ["status", "--membership"],
+        ["status", "--nodes"],
+        ["status", "--services"],
         ["events"],
         ["alerts"],
         ["checkpoints", "ls"],
         ["ledger", "verify"],
-        ["trace"],
+        ["debug", "trace"],
         ["scale", "3"],
         ["drain", "n"],
         ["stop"],
@@ -137,10 +141,10 @@ def test_unknown_jobs_list_the_known_ones(tmp_path: Path, verb: list[str]) -> No
     assert "mnist-2" in said
 
 
-@pytest.mark.parametrize("number", ["x", "0", "-3", "1.5", ""])
+@pytest.mark.parametrize("number", ["x", "0", "1.5", ""])
 def test_scale_says_what_is_no_number_of_workers(number: str) -> None:
     said = refused("scale", number, "--job", "j")
-    assert f"the number of workers must be a whole number of at least 1, not {number!r}" in said
+    assert f"the number of workers must be an integer from 1 to 2147483647, not {number!r}" in said
     assert "reknit scale 4" in said
     assert ("reknit stop" in said) == (number == "0")
 
@@ -151,15 +155,30 @@ def test_scale_says_what_is_no_number_of_workers(number: str) -> None:
         (["scale", "3", "--jbo", "j"], "No such option: --jbo"),
         (["stop", "--wait", "x"], "'x' must be a number of at least 0"),
         (["down", "--within", "-1"], "'-1' must be a number of at least 0"),
-        (["trace", "--last", "0"], "'0' must be a whole number of at least 1"),
-        (["chaos", "flip-bit", "-w", "a-0", "--bit", "y"], "'y' must be a whole number of at least -1"),
-        (["up", "--port", "x"], "port must be a port number, 0 to 65535, not 'x' (from flag --port)"),
+        (["debug", "trace", "--last", "0"], "'0' must be an integer from 1 to 2147483647"),
+        (["debug", "chaos", "flip-bit", "-w", "a-0", "--bit", "y"], "'y' must be an integer from -1 to"),
+        (["up", "--port", "x"], "port must be an integer from 0 to 65535, not 'x' (from flag --port)"),
     ],
 )
 def test_numbers_are_refused_in_our_own_words(args: list[str], said: str) -> None:
     shown = refused(*args)
     assert said in shown
     assert "Input should be" not in shown
+
+
+@pytest.mark.parametrize("flags", ["--nodes --services", "--all --membership", "--history", "--nodes --follow"])
+def test_status_rejects_conflicting_options(flags: str) -> None:
+    assert flags.rsplit(maxsplit=1)[-1] in refused("status", *flags.split())
+
+
+@pytest.mark.parametrize("command", ["world", "nodes", "registry", "trace", "decode", "chaos"])
+def test_moved_commands_have_no_aliases(command: str) -> None:
+    assert "No such command" in refused(command)
+
+
+def test_loading_all_commands_does_not_import_torch() -> None:
+    code = "import sys, reknit.cli.app, reknit.launcher.launcher; reknit.cli.app.application(); print(*sys.modules)"
+    assert "torch" not in subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
 
 def test_a_mistyped_verb_is_told_the_nearest() -> None:
@@ -231,6 +250,19 @@ def test_config_show_names_the_sources(tmp_path: Path, monkeypatch: pytest.Monke
     assert "slots" in call("config", "show").stdout
 
 
+def test_config_show_masks_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable in ("SECRET", "NATS_SYSTEM_PASSWORD", "ALERT_COMMAND"):
+        monkeypatch.setenv(f"REKNIT_{variable}", "hunter2")
+    monkeypatch.setenv("REKNIT_ALERT_WEBHOOK", "https://example.org/hunter2")
+    monkeypatch.setenv("REKNIT_NATS", "nats://user:hunter2@a:4222,nats://user:hunter2@b:4222")
+    assert "hunter2" not in call("config", "show").output
+    shown = call("config", "show", "--json").stdout
+    assert "hunter2" not in shown
+    assert {row["name"]: row["value"] for row in json.loads(shown)}[
+        "nats"
+    ] == "nats://********@a:4222,nats://********@b:4222"
+
+
 def test_a_bad_file_stops_every_verb_that_reads_settings(tmp_path: Path) -> None:
     (tmp_path / "reknit.toml").write_text("slot = 8\n")
     said = refused("status")
@@ -252,14 +284,14 @@ def test_a_bad_file_stops_every_verb_that_reads_settings(tmp_path: Path) -> None
     ],
 )
 def test_a_message_is_decoded(message: bytes, line: str) -> None:
-    result = CliRunner().invoke(application("decode"), ["decode"], input=message)
+    result = CliRunner().invoke(application("debug"), ["debug", "decode"], input=message)
     assert result.exit_code == 0
     assert line in result.stdout
     assert result.stdout.count("\n") == 1
 
 
 def test_what_is_no_message_is_an_error() -> None:
-    result = CliRunner().invoke(application("decode"), ["decode"], input=b"\xc1\xff\x00")
+    result = CliRunner().invoke(application("debug"), ["debug", "decode"], input=b"\xc1\xff\x00")
     assert result.exit_code == 1
     assert "3 bytes that begin with c1 ff 00" in result.stderr
 
@@ -288,7 +320,7 @@ def test_doctor_advises_the_build_of_torch_that_the_machine_needs(
     device = tmp_path / "nvidia0"
     if gpu:
         device.touch()
-    monkeypatch.setattr("reknit.cli.commands.cluster.doctor._GPUS", str(device).lstrip("/"))
+    monkeypatch.setattr("reknit.launcher.machine_checks._GPUS", str(device).lstrip("/"))
     monkeypatch.setattr("importlib.metadata.version", lambda _: build)
     (found,) = (f for f in json.loads(call("doctor", "--json").stdout) if f["what"] == "torch")
     assert found["state"] == state

@@ -117,7 +117,7 @@ def test_ctrl_c_while_it_loads(place: Place) -> None:
         # a shell that runs the tests in the background has SIGINT ignored, and children inherit that
         "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
         "class Slow:\n    def find_spec(self, name, path=None, target=None):\n"
-        "        if name == 'reknit.cli.commands.cluster.up':\n            import time\n"
+        "        if name == 'reknit.cli.commands.up':\n            import time\n"
         "            print('loading', file=sys.stderr, flush=True)\n            time.sleep(1000)\n"
         "sys.meta_path.insert(0, Slow())\nc.main()\n",
     )

@@ -34,7 +34,7 @@ def training(place: Place) -> Command:
 
 
 def members(place: Place) -> list[str]:
-    return sorted(m["worker"] for m in place.json("world", "--job", "t")["members"])
+    return sorted(m["worker"] for m in place.json("status", "--membership", "--job", "t")["members"])
 
 
 def test_scale_drain_and_stop_a_job_that_runs(place: Place, training: Command) -> None:
@@ -59,7 +59,7 @@ def test_scale_drain_and_stop_a_job_that_runs(place: Place, training: Command) -
     place.nothing_left()
     assert place.json("status", "--job", "t")["state"] == "stopped"
     assert "is over" in place.call("scale", "2", "--job", "t", code=2).shown
-    assert len(place.json("world", "--history", "--job", "t")) >= 3
+    assert len(place.json("status", "--membership", "--history", "--job", "t")) >= 3
     proof = place.json("ledger", "verify", "--job", "t")
     assert proof["ok"]
     assert proof["steps"] == place.json("status", "--job", "t")["progress"]["committed"]
@@ -88,7 +88,7 @@ def test_a_polite_stop_leaves_a_checkpoint_of_the_last_step(place: Place, spares
     place.nothing_left()
     [last] = place.json("checkpoints", "ls", "--job", "t")[-1:]
     assert last["step"] == place.json("status", "--job", "t")["progress"]["committed"]
-    assert len(place.json("world", "--history", "--job", "t")) == 2, "the ring, and its end"
+    assert len(place.json("status", "--membership", "--history", "--job", "t")) == 2, "the ring, and its end"
     assert not place.json("alerts", "--job", "t"), "nothing has failed"
     anew = place.start("run", *flags, str(script), "gate", "500")
     anew.until(f"it goes on from run {last['run']} at step {last['step']}")
@@ -127,7 +127,7 @@ def test_follow_ends_with_the_job_and_the_summary_tells_it(place: Place, trainin
     assert "completed: t" in end
     assert "2000 steps" in end
     assert "every sample in exactly one committed step" in end
-    assert place.json("trace", "--job", "t"), "the first world is a trace"
+    assert place.json("debug", "trace", "--job", "t"), "the first world is a trace"
     assert place.json("alerts", "--job", "t") == []
 
 
@@ -215,12 +215,12 @@ def test_a_job_over_ipv6_and_a_death(place: Place) -> None:
     run = place.start("run", *flags, str(script), "gate", "500")
     run.until("loss ")
     until(lambda: members(place) == ["n-0", "n-1", "n-2"], "all are members", 90.0)
-    rows = {m["worker"]: m for m in place.json("world", "--job", "t")["members"]}
+    rows = {m["worker"]: m for m in place.json("status", "--membership", "--job", "t")["members"]}
     assert all(row["address"].startswith("[::1]:") for row in rows.values())
     os.kill(rows["n-1"]["pid"], signal.SIGKILL)
 
     def is_replaced() -> bool:
-        now = {m["worker"]: m for m in place.json("world", "--job", "t")["members"]}
+        now = {m["worker"]: m for m in place.json("status", "--membership", "--job", "t")["members"]}
         return now.keys() == rows.keys() and now["n-1"]["pid"] != rows["n-1"]["pid"]
 
     until(is_replaced, "its successor is a member", 90.0)
@@ -289,7 +289,9 @@ def test_a_launcher_that_was_killed_and_the_same_command_again(place: Place) -> 
     progress = [line for line in before.splitlines() if line.startswith("reknit: step ")]
     assert not progress, "nobody runs yet"
     assert "state    running\n" in place.call("status", "--job", "t").shown
-    assert place.call("world", "--job", "t").shown.startswith("generation 3, running: the ring begins again")
+    assert place.call("status", "--membership", "--job", "t").shown.startswith(
+        "generation 3, running: the ring begins again"
+    )
     place.open("gate")
     assert again.wait() == 0, again.shown
     assert place.json("ledger", "verify", "--job", "t")["ok"]

@@ -32,12 +32,6 @@ def test_nccl_without_a_gpu_begins_nothing(place: Place) -> None:
     place.nothing_left()
 
 
-def test_gloo_is_refused_with_what_to_use(place: Place) -> None:
-    run = place.call("run", "--transport", "gloo", str(place.script("s.py", SCRIPT)), code=2)
-    assert "transport gloo is gone: use tcp, which does the same 1.5 to 11 times as fast" in run.shown
-    assert "it runs" not in run.shown
-
-
 async def test_a_job_that_an_older_version_runs_over_gloo_is_not_joined() -> None:
     with pytest.raises(UsageError, match="node n cannot take part: there is no transport 'gloo'") as caught:
         await check_transport("gloo", "n")

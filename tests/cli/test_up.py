@@ -39,7 +39,9 @@ def _checkpoints_are_found_by_the_broker(place: Place) -> None:
     found = place.call("checkpoints", "ls", "--job", "one", *given, "--json", env=elsewhere)
     assert [row["step"] for row in json.loads("\n".join(found.out))] == [7]
     assert "no checkpoint of job two" in place.call("checkpoints", "ls", *given, env=elsewhere).shown
-    assert "there is no job 'three'" in place.call("trace", "--job", "three", *given, env=elsewhere, code=2).shown
+    assert (
+        "there is no job 'three'" in place.call("debug", "trace", "--job", "three", *given, env=elsewhere, code=2).shown
+    )
     (place.home / "jobs/two").rename(place.folder / "two")  # as if it had run on another machine
     assert "no checkpoint of job two" in place.call("checkpoints", "ls", "--job", "two").shown
 
@@ -71,13 +73,13 @@ def test_up_is_used_by_runs_and_down_ends_exactly_it(place: Place) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_up_with_a_standby_and_nodes_of_a_job(place: Place) -> None:
-    """Two membership services are kept, `reknit nodes` shows who took part, and `down` ends both."""
+    """Two membership services are kept, `reknit status --nodes` shows who took part, and `down` ends both."""
     assert "membership-standby" in place.call("up", "--standby").shown
     assert len(place.pids("reknit.services.membership")) == 2
     place.call("run", "--job", "one", "--node", "left", str(place.script("s.py", "")))
-    (node,) = place.json("nodes", "--job", "one")
+    (node,) = place.json("status", "--nodes", "--job", "one")
     assert (node["node"], node["state"], node["restarts"], node["flaps"]) == ("left", "gone", 0, 0)
-    assert "KEPT OUT UNTIL" in place.call("nodes", "--job", "one").shown
+    assert "KEPT OUT UNTIL" in place.call("status", "--nodes", "--job", "one").shown
     place.call("down")
     place.nothing_left()
 

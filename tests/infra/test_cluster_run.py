@@ -69,7 +69,7 @@ def test_the_broker_that_leads_the_log_dies_and_the_run_ends_as_if_nothing_had_b
         proof = place.json("ledger", "verify", "--job", "t")
         assert proof["ok"], proof
         assert proof["steps"] == EPOCHS * STEPS_AN_EPOCH
-        worlds = [w["generation"] for w in place.json("world", "--history", "--job", "t")]
+        worlds = [w["generation"] for w in place.json("status", "--membership", "--history", "--job", "t")]
         assert worlds == list(range(1, len(worlds) + 1))
     done = notes.read()
     expected = calm(tmp_path / "calm", EPOCHS * STEPS_AN_EPOCH)

@@ -81,7 +81,9 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernet
     together(notes, 3)
     assert not kube.api.get(f"{JOBS}/digits").json()["status"].get("failed"), "an eviction is no failure"
     log = ("--job=digits", f"--nats=nats://reknit:p1@127.0.0.1:{kube.nats}")
-    assert [(w["planned"], len(w["members"])) for w in place.json("world", "--history", *log)][-3:] == [
+    assert [(w["planned"], len(w["members"])) for w in place.json("status", "--membership", "--history", *log)][
+        -3:
+    ] == [
         (True, 3),
         (True, 2),
         (True, 3),

@@ -103,7 +103,7 @@ def test_the_autoscaler_gives_nodes_also_for_one_that_is_drained_or_lost(start: 
         assert together(notes, 1) == {lost}
         together(notes, 2)
         home = f"REKNIT_HOME={place.home}/ray/t"
-        worlds = start("env", home, sys.executable, "-m", "reknit", "world", "--history", "--json")
+        worlds = start("env", home, sys.executable, "-m", "reknit", "status", "--membership", "--history", "--json")
         assert worlds.wait() == 0, worlds.shown
         assert [w["planned"] for w in json.loads("".join(worlds.out))][-2:] == [True, True]
         machine = raylet(notes, lost)

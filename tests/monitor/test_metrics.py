@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from reknit.config.settings import MonitorSettings
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -46,7 +47,7 @@ def rich() -> Watched:
 
 
 def scrape(job: Watched) -> str:
-    senders = recipients({"REKNIT_ALERT_WEBHOOK": "http://x/", "REKNIT_ALERT_COMMAND": "true"})
+    senders = recipients(MonitorSettings(alert_webhook="http://x/", alert_command="true"))
     services = [Process("shards", "h", 1, 2.0)]
     store = {"stats": {"storage": 5}, "config": {"max_storage": 9}}
     brokers = [{"name": "b", "mem": 1, "connections": 2, "slow_consumers": 0, "jetstream": store}]

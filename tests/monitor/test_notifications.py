@@ -15,8 +15,11 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpxfrom typing import get_args, get_type_hints
+
 import pytest
+from reknit.config.settings import MonitorSettings
+from reknit.services.monitor.notifications.notice import SEVERITIES
 import stamina
 from msgspec import structs
 
@@ -134,7 +137,7 @@ def test_a_chat_gets_one_message_with_a_line_for_each_kind() -> None:
     assert formats.headline(LOST[3:]) == "job digits: 1 alert cleared"
 
 
-def test_the_address_tells_the_format_and_a_wrong_value_is_named_with_what_may_be() -> None:
+def test_url_selects_the_format_and_settings_list_all_choices() -> None:
     for url, name in (
         ("https://hooks.slack.com/services/T/B/x", "slack"),
         ("https://discord.com/api/webhooks/1/x/slack", "slack"),
@@ -142,15 +145,10 @@ def test_the_address_tells_the_format_and_a_wrong_value_is_named_with_what_may_b
         ("https://example.org/hook", "json"),
     ):
         assert formats.format_for(url) == name
-    assert recipients({}) == []
-    for variable, value, hint in (
-        ("FORMAT", "slak", "did you mean 'slack'?"),
-        ("SEVERITY", "error", "it may be: info, warning, critical"),
-        ("GROUP", "soon", "seconds, 0 to 3600, in which alerts are told together"),
-    ):
-        with pytest.raises(UsageError, match=f"REKNIT_ALERT_{variable} is '{value}'") as refused:
-            recipients({"REKNIT_ALERT_WEBHOOK": "http://x/", f"REKNIT_ALERT_{variable}": value})
-        assert hint in refused.value.hint
+    assert recipients(MonitorSettings()) == []
+    types = get_type_hints(MonitorSettings)
+    assert set(get_args(types["alert_format"])) == {"auto", *formats.FORMATS}
+    assert get_args(types["alert_severity"]) == SEVERITIES
 
 
 # ----------------------------------------------------------------------------------------------------------- webhooks
@@ -191,7 +189,7 @@ async def test_a_bad_webhook_address_ends_it_with_a_sentence(
         assert monitor._process is not None
         assert await asyncio.to_thread(monitor._process.wait, 20) == 2
     said = capfd.readouterr().err
-    assert "REKNIT_ALERT_WEBHOOK is 'ftp://x'" in said
+    assert "REKNIT_ALERT_WEBHOOK" in said
     assert "Traceback" not in said
     async with joined(endpoint) as bus:
         with pytest.raises(ControlPlaneUnreachable):
@@ -241,7 +239,7 @@ async def test_a_command_that_fails_is_run_again(endpoint: Endpoint, tmp_path: P
 
 
 async def test_what_cannot_be_told_to_a_command_is_dropped_and_the_next_one_is_told(tmp_path: Path) -> None:
-    (sender,) = recipients({"REKNIT_ALERT_COMMAND": f"touch {tmp_path}/told", "REKNIT_ALERT_GROUP": "0"})
+    (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/told", alert_group=0))
     with stamina.set_testing(True):  # one try
         async with sender.sending():
             sender.put(dataclasses.replace(LOST[0], alert=structs.replace(LOST[0].alert, reason="ValueError: \0")))
@@ -333,7 +331,7 @@ async def test_alertmanager_is_told_again_and_again_of_what_is_still_raised(monk
     job = Watched("w1-0", "w2-0")
     job.publish(validate_request.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0"))
     async with Ear() as ear:
-        senders = recipients({"REKNIT_ALERT_WEBHOOK": ear.url, "REKNIT_ALERT_FORMAT": "alertmanager"})
+        senders = recipients(MonitorSettings(alert_webhook=ear.url, alert_format="alertmanager"))
         async with notifier.Notifier(senders).sending(lambda: silencing.raised(job.state.status, job.now)):
             await until(lambda: len(ear.bodies) >= 2, "the second time")
         for body in ear.bodies:

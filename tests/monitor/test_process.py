@@ -16,6 +16,7 @@ from starlette.applications import Starlette
 
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
+from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, CheckpointFailed, StepsCommitted
 from reknit.sampling.micro_batch_assignment import split
 from reknit.services.monitor import http_server
@@ -196,14 +197,13 @@ async def test_a_taken_port_is_said_once_and_served_when_it_is_free(
     monkeypatch.setattr(
         http_server, "listen", lambda *place, listen=http_server.listen: (next(tries), listen(*place))[1]
     )
-    monkeypatch.setenv(http_server.PORT_FILE, str(told))
     heard: list[int] = []
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        monkeypatch.setenv(http_server.PORT, str(port))
-        async with http_server.serving(Starlette(), lambda _address, port: heard.append(port)):
+        settings = MonitorSettings(monitor_port=port, monitor_port_file=str(told))
+        async with http_server.serving(Starlette(), settings, lambda _address, port: heard.append(port)):
             await until(lambda: next(tries) > 20, "many tries")
             assert len(said) == 1
             assert told.read_text().startswith(f"cannot listen on 127.0.0.1:{port}: Address already in use; set ")

@@ -58,7 +58,7 @@ def test_each_kind_of_failure_is_attributed_to_its_rank_and_restarts_all_ranks(p
 
     job.finish(node)
     assert "5 restarts" in node.err[-1]
-    assert "worker.died" in place.call("trace", "--job", JOB).shown
+    assert "worker.died" in place.call("debug", "trace", "--job", JOB).shown
 
 
 def test_hang_only_raises_an_alert_by_default(place: Place) -> None:

@@ -69,14 +69,21 @@ def test_three_machines_with_a_rotation_and_a_death_give_the_bits_of_a_calm_open
         workers = place.json("status", "--nats", "anna.json")["workers"]
         return {one["worker"]: one["pid"] for one in workers if one["state"] == "active"}
 
-    before, worlds = active(), place.json("world", "--history", "--nats", "lost.json")
+    before, worlds = active(), place.json("status", "--membership", "--history", "--nats", "lost.json")
     copy_keys(place, "rotate", "--revoke", "lost")
     copy_keys(place, "rotate", "--finish")
     assert "replaced by a rotation" in place.call("status", "--nats", "lost.json", code=77).shown
     assert "forbids" in place.call("stop", "--nats", "anna.json", code=77).shown
-    for verb in (["nodes"], ["events"], ["alerts"], ["registry", "ls"], ["shards", "ls"], ["checkpoints", "ls"]):
+    for verb in (
+        ["status", "--nodes"],
+        ["events"],
+        ["alerts"],
+        ["status", "--services"],
+        ["shards", "ls"],
+        ["checkpoints", "ls"],
+    ):
         assert "forbids" not in place.call(*verb, "--nats", "anna.json", env=on(place, "anna")).shown
-    assert (active(), place.json("world", "--history", "--nats", "lab.json")) == (before, worlds)
+    assert (active(), place.json("status", "--membership", "--history", "--nats", "lab.json")) == (before, worlds)
     os.kill(before["b-0"], signal.SIGKILL)
     until(lambda: active().get("b-0") not in (None, before["b-0"]), "its replacement has the state", 120)
     place.open("gate")

@@ -13,6 +13,7 @@ import torch
 from reknit.checkpoint.formats import export, non_tensor_codec
 from reknit.checkpoint.formats.find_weight_files import weight_files
 from reknit.checkpoint.formats.read_weights import read_weights
+from reknit.config.settings import MonitorSettings
 from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import own_directory
 from reknit.runtime.errors import StateError, UsageError, WireError
@@ -61,7 +62,7 @@ def test_an_export_writes_no_file_that_the_checkpoint_chooses(tmp_path: Path) ->
 
 @pytest.mark.parametrize(("listed", "starts"), [("", False), ("other", False), ("other,mine", True)])
 def test_a_provider_runs_the_scripts_of_listed_jobs_only(listed: str, starts: bool) -> None:
-    provision = Provision({"REKNIT_PROVIDER": "local", "REKNIT_PROVIDER_JOBS": listed})
+    provision = Provision(MonitorSettings(provider="local", provider_jobs=listed))
     assert provision.serves("mine", secured=True) == starts
     assert provision.serves("mine", secured=False)
 

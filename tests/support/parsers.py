@@ -40,13 +40,12 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.checkpoint import manifest, restore
     from reknit.checkpoint.formats import find_weight_files, state_dicts
     from reknit.checkpoint.tensor_layout import Index
-    from reknit.cli.commands.inspect import trace
     from reknit.config import home, resolve, scaling_goal
     from reknit.config.discovery import address, host_list, labels
     from reknit.events import AREAS
     from reknit.gossip.packets.codec import Seal
     from reknit.gossip.packets.message import Packet
-    from reknit.launcher import parse_cloud_notices
+    from reknit.launcher import preemption, trace_files
     from reknit.runtime import msgpack_codec as codec
     from reknit.runtime.errors import MALFORMED, ReknitError
     from reknit.security import authority, key_file
@@ -204,7 +203,7 @@ for url, answer in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
 }.items():
-    add(url, lambda data, url=url: parse_cloud_notices.notice(url, text(data), "m"), answer, raises=MALFORMED)
+    add(url, lambda data, url=url: preemption.notice(url, text(data), "m"), answer, raises=MALFORMED)
 
 # --------------------------------------------------------------------------------------------------------- from disks
 
@@ -275,7 +274,11 @@ add(
     lambda data: resolve.resolve({}, {}, file("reknit.toml", data).parent),
     b'nnodes = "1:2"\nslots = 8\ngrace = 1.5\nlabels = {a = "b"}',
 )
-add("spans", lambda data: trace._read(file("spans", data)), b'{"trace":"a","span":"b","name":"c","start":1,"end":2}')
+add(
+    "spans",
+    lambda data: trace_files._read(file("spans", data)),
+    b'{"trace":"a","span":"b","name":"c","start":1,"end":2}',
+)
 add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb # c\n[::1]:1")
 add("labels", lambda data: labels.speed_of(labels.parse(text(data))), b"rack=a,speed=1.5")
 add("address", lambda data: address.split(text(data)), b"[::1]:80", raises=(ValueError,))

@@ -115,7 +115,9 @@ def test_a_kill_and_a_join_are_one_trace_each(place: Place, traces: Collector) -
     assert {s.resource["reknit.node"] for s in traces.spans if s.service == "reknit-worker"} == {"n"}
 
     # the command shows the same stories; a checkpoint that went well only if asked
-    drawn = json.loads(subprocess.check_output([*REKNIT, "trace", "--job", "told", "-n", "9", "--json"], env=env))
+    drawn = json.loads(
+        subprocess.check_output([*REKNIT, "debug", "trace", "--job", "told", "-n", "9", "--json"], env=env)
+    )
     sent = {(s.trace, s.name) for s in traces.spans if not s.parent and s.name not in ("checkpoint.asked", "step")}
     assert {(spans[0]["trace"], spans[0]["name"]) for spans in drawn} == sent
 
@@ -166,7 +168,9 @@ def test_a_collector_that_is_away_does_not_hold_up_the_run_and_a_wrong_port_is_s
 
 def kill_one(place: Place, job: str) -> str:
     """Kill the ring's last worker; return its name."""
-    said = subprocess.run([*REKNIT, "world", "--job", job, "--json"], env=place.env, capture_output=True, check=True)
+    said = subprocess.run(
+        [*REKNIT, "status", "--membership", "--job", job, "--json"], env=place.env, capture_output=True, check=True
+    )
     victim = json.loads(said.stdout)["members"][-1]
     os.kill(victim["pid"], signal.SIGKILL)
     return victim["worker"]

@@ -1,7 +1,7 @@
 """Changes of the world, each with its spans: who saw it, who decided, who computes what, how the ring went on.
 
 All of it is on the log, so a change can be told of any job, wherever its nodes were. What only processes know (which
-slot was computed again, how long a copy took) is in the traces: `reknit trace`.
+slot was computed again, how long a copy took) is in the traces: `reknit debug trace`.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ function draws(generation, change, spans) {
   const at = others.indexOf(generation);
   const go = (name, to) => others[to] && make("button", { type: "button", click: () => choose(others[to]) }, name);
   const after = change.recovered === undefined ? "" : `, the next step was committed after ${seconds(change.recovered)}`;
-  const trace = change.trace ? `, trace ${change.trace.slice(0, 8)} (reknit trace has its spans)` : "";
+  const trace = change.trace ? `, trace ${change.trace.slice(0, 8)} (reknit debug trace has its spans)` : "";
   const focus = place.contains(document.activeElement) && document.activeElement.textContent;
   place.replaceChildren(
     make("h3", {}, make("span", {}, change.reason || "the first world"),

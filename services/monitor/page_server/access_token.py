@@ -14,12 +14,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from reknit.config.home import write_private
 from reknit.runtime.errors import UsageError
 
-TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a name
 
-
-def token_from(env: Mapping[str, str]) -> str:
-    """Return what the file holds that the environment names, made if it is not there; empty: none is named."""
-    name = env.get(TOKEN_FILE, "")
+def token_from(name: str) -> str:
+    """Return the token in the file ``name``, and create the file if it is missing. An empty name gives no token."""
     if not name:
         return ""
     file = Path(name)
@@ -29,10 +26,10 @@ def token_from(env: Mapping[str, str]) -> str:
         found = file.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(
-            f"{TOKEN_FILE}: {file} cannot be read: {error}", hint="the monitor's user must be able to"
+            f"the token file {file} cannot be read: {error}", hint="the monitor's user must be able to"
         ) from error
     if not found:
-        raise UsageError(f"{TOKEN_FILE}: {file} is empty", hint="put a long random text into it, or remove it")
+        raise UsageError(f"the token file {file} is empty", hint="put a long random text into it, or remove it")
     return found
 
 

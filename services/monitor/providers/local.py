@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from reknit.config.home import Home
-from reknit.config.resolve import INTERNAL_ENV
+from reknit.config.resolve import NOT_FOR_NEW_NODES
 
 from .provider import Wanted
 
@@ -41,7 +41,7 @@ def command(wanted: Wanted, node: str) -> list[str]:
 
 def start(wanted: Wanted, node: str) -> subprocess.Popen[bytes]:
     """Start a node that outlives this monitor, and ends with the run."""
-    env = {name: value for name, value in os.environ.items() if name not in INTERNAL_ENV}
+    env = {name: value for name, value in os.environ.items() if name not in NOT_FOR_NEW_NODES}
     folder = Home.at(os.environ.get("REKNIT_HOME", "")).job(wanted.job).logs
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / f"node-{node}.log").open("ab") as out:

@@ -1,10 +1,9 @@
-"""The provider that this monitor has, as `REKNIT_PROVIDER` says where it runs, and what it is asked for."""
+"""The provider that this monitor has, selected by the setting `provider`, and what it is asked for."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from reknit.bus.bus import Bus
+from reknit.config.settings import MonitorSettings
 from reknit.events import DrainAsked
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
@@ -17,17 +16,15 @@ from .local import Local
 from .provider import Provider, Wanted
 from .slurm import Slurm
 
-ENV = "REKNIT_PROVIDER"
-JOBS = "REKNIT_PROVIDER_JOBS"
 _log = log.get("provider")
 
 
 class Provision:
     """Has the provider start and end nodes, while everything else goes on."""
 
-    def __init__(self, env: Mapping[str, str]) -> None:
-        self._provider = provider_of(env.get(ENV, ""))
-        self._trusted = env.get(JOBS, "").replace(",", " ").split()
+    def __init__(self, settings: MonitorSettings) -> None:
+        self._provider = provider_of(settings.provider)
+        self._trusted = settings.provider_jobs.replace(",", " ").split()
         self.tasks = Tasks()  # questions to the provider that are under way
 
     def __bool__(self) -> bool:
@@ -41,7 +38,9 @@ class Provision:
     def begin(self, bus: Bus, wanted: Wanted) -> None:
         """Ask for nodes; returns at once."""
         if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
-            _log.warning(f"no nodes are provided: the cluster is secured, and {JOBS} lacks the job", job=wanted.job)
+            _log.warning(
+                "no nodes are provided: the cluster is secured, and provider_jobs lacks the job", job=wanted.job
+            )
         elif self._provider is not None:
             self.tasks.start(self._provide(bus, self._provider, wanted))
 
@@ -77,5 +76,6 @@ def provider_of(text: str) -> Provider | None:
         case "command" if what.strip():
             return Command(what)
     raise UsageError(
-        f"{ENV} is {text!r}", hint="local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH"
+        f"the setting provider (REKNIT_PROVIDER) is {text!r}",
+        hint="local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH",
     )

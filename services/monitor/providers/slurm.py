@@ -9,7 +9,7 @@ import os
 import shlex
 from pathlib import Path
 
-from reknit.config.resolve import INTERNAL_ENV
+from reknit.config.resolve import NOT_FOR_NEW_NODES
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor import user_command
 
@@ -52,4 +52,4 @@ class Slurm:
 async def _slurm(*words: str) -> str:
     """Run a command; a new job must inherit nothing of the Slurm job, or the node, that this monitor may run in."""
     own = [name for name in os.environ if name.startswith(("SLURM_", "SQUEUE_")) and not name.startswith("SLURM_CONF")]
-    return await user_command.run(words, patience=PATIENCE, unset=(*own, *INTERNAL_ENV, "REKNIT_HOST"))
+    return await user_command.run(words, patience=PATIENCE, unset=(*own, *NOT_FOR_NEW_NODES, "REKNIT_HOST"))

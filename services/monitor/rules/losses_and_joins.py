@@ -104,7 +104,7 @@ def held(view: View, now: float) -> Iterable[Finding]:
         kept = [told for told in node.held.values() if told.until > now + view.ahead]
         if node.up and kept:
             longest = max(kept, key=lambda told: told.until)
-            hint = "reknit nodes shows until when; look at the machine and at the logs of its workers"
+            hint = "reknit status --nodes shows until when; look at the machine and at the logs of its workers"
             yield Finding("node-held", name, "warning", f"{name}: {longest.reason}", hint)
 
 

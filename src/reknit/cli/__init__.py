@@ -1,6 +1,12 @@
-"""The command line: `commands` has a file a verb, `launch` what `reknit run` does. It uses the core alone.
+"""The `reknit` command line: argument parsing and output. The work is done in `reknit.launcher`.
 
-Whatever goes wrong is a `ReknitError` with a hint; `app.verb` alone makes an exit code of it.
+* `app` lists the commands and converts every `ReknitError` to a message and an exit code.
+* `commands` has one module for each command.
+* `options` has the shared options. It generates the flags of `reknit run` from `reknit.config.settings`, so a new flag
+  is declared there.
+* `status_lines` formats a job's status for `reknit status` and for the full-screen view in `top`.
+
+Starting the CLI must not import torch. Only commands that read tensors import it, when they run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The `reknit` command: its verbs, and the one place where errors become exit codes."""
+"""The typer application, the list of commands, and the conversion of errors to exit codes."""
 
 from __future__ import annotations
 
@@ -20,34 +20,29 @@ from reknit.runtime.non_utf8_text import as_they_come
 P = ParamSpec("P")
 
 _ABOUT = "Elastic data-parallel PyTorch training: workers die, join and slow down; the step in flight is finished."
-_VERBS = {
-    "up": "cluster",
-    "run": "jobs",
-    "down": "cluster",
-    "secure": "cluster",
-    "service": "cluster",
-    "status": "inspect",
-    "top": "inspect",
-    "page": "inspect",
-    "world": "inspect",
-    "nodes": "inspect",
-    "registry": "inspect",
-    "events": "inspect",
-    "decode": "inspect",
-    "alerts": "inspect",
-    "scale": "jobs",
-    "drain": "jobs",
-    "stop": "jobs",
-    "checkpoints": "checkpoints",
-    "ledger": "inspect",
-    "shards": "inspect",
-    "trace": "inspect",
-    "doctor": "cluster",
-    "config": "cluster",
-    "chaos": "jobs",
-    "sim": "cluster",
-}
-"""Verb -> its folder in `commands`, in the order of the help."""
+_COMMANDS = (
+    "up",
+    "run",
+    "down",
+    "secure",
+    "service",
+    "status",
+    "top",
+    "page",
+    "events",
+    "alerts",
+    "scale",
+    "drain",
+    "stop",
+    "checkpoints",
+    "ledger",
+    "shards",
+    "doctor",
+    "config",
+    "debug",
+    "sim",
+)
+"""The modules in `commands`, in the order of the help."""
 
 app = typer.Typer(
     name="reknit",
@@ -104,12 +99,12 @@ def verb(function: Callable[P, int | None]) -> Callable[P, None]:
 
 
 def application(asked: str = "") -> typer.Typer:
-    """The command with the verb that is asked for, with all of them if it has none of that name.
+    """Return the application with only the command ``asked``, or with all commands if there is no such command.
 
-    What a verb imports takes up to a second, and `nats --translate` starts a process for each message.
+    Importing a command can take up to a second, so the others are not imported.
     """
-    for name in [asked] if asked in _VERBS else _VERBS:
-        importlib.import_module(f".commands.{_VERBS[name]}.{name}", __package__)
+    for name in [asked] if asked in _COMMANDS else _COMMANDS:
+        importlib.import_module(f".commands.{name}", __package__)
     return app
 
 

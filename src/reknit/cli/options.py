@@ -1,4 +1,4 @@
-"""Flags that several verbs share; their help is what `config` says."""
+"""Options that several commands share, and the flags that are generated from `reknit.config.settings`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from typing import Annotated, Any
 
 import typer
 
-from reknit.config import kinds
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import NAMES, Settings, about, doc_of
+from reknit.config.value_types import InvalidValueError, convert
+from reknit.runtime import log
 from reknit.runtime.errors import UsageError
 
 JobFlag = Annotated[
@@ -28,20 +29,20 @@ JsonLinesFlag = Annotated[
 ]
 
 
-def value(kind: kinds.Parse) -> Callable[[str | float], Any]:
-    """Read what was typed as a value of a kind; an error names the flag, the value and what it must be."""
+def value(kind: Any) -> Callable[[str | float], Any]:
+    """Return a typer parser for a type from `reknit.config.value_types`."""
 
     def parse(said: str | float) -> Any:
         try:
-            return kind(said)
-        except kinds.Unfit as error:
+            return convert(said, kind)
+        except InvalidValueError as error:
             raise typer.BadParameter(f"{said!r} {error}") from None
 
     return parse
 
 
 def settings(**flags: Any) -> Settings:
-    """Resolve the settings of this process with the flags given."""
+    """Resolve the settings, and export the ones that child processes read from the environment."""
     try:
         here = Path.cwd()
     except FileNotFoundError:
@@ -49,6 +50,8 @@ def settings(**flags: Any) -> Settings:
     found = resolve(flags, os.environ, here)
     if found.control.home:  # also if a file says so: all processes of this command have the same
         os.environ["REKNIT_HOME"] = str(Home.at(found.control.home).root)
+    os.environ.update(found.exported())
+    log.apply_level()
     return found
 
 
@@ -56,8 +59,8 @@ _LISTS = ("labels",)  # settings whose flags may be given again
 
 
 def with_settings(function: Callable[..., int]) -> Callable[..., int]:
-    """Give a verb a flag for every setting but `home`; its first parameter are the settings, resolved."""
-    names = [name for name in NAMES if name != "home"]
+    """Add the flags of all settings to a command, and pass the resolved settings as its first argument."""
+    names = [name for name in NAMES if about(name).metadata["flags"] is not None]
 
     @functools.wraps(function)
     def resolved(**given: Any) -> int:

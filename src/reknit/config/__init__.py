@@ -1,1 +1,7 @@
-"""What a run is told: settings and their kinds, and the folders and environment of its processes."""
+"""Settings, the state directory, and the configuration that one reknit process passes to another.
+
+* `settings` declares every setting, `value_types` defines their types, and `resolve` finds their values.
+* `child_process_env` defines what the launcher passes to services and agents, and what an agent passes to its workers.
+* `home` is the layout of the state directory. `socket_folder` and `worker_log_tail` locate sockets and read logs.
+* `scaling_goal` parses `--autoscale`. `discovery` parses addresses and labels, and reads the host list of `--discover`.
+"""

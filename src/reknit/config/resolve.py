@@ -1,117 +1,135 @@
-"""What a flag says, else the environment, else a file, else the default.
+"""Finds the value of every setting: a flag, else the environment, else a file, else the default.
 
-Used like this: `settings = resolve(flags, os.environ, Path.cwd())`, then `settings.job.slots`;
-`settings.sources["slots"]` says where that came from. The file is `reknit.toml`, or `pyproject.toml` with a table
-`[tool.reknit]`, in the working directory.
+The file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working directory. Only the command
+that the user types reads it. The processes that the command starts receive their settings through the environment.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar, get_type_hints
 
-from reknit.runtime.errors import UsageError
-from reknit.runtime.wording import nearest
+from reknit.runtime.errors import MALFORMED, UsageError
+from reknit.runtime.wording import did_you_mean, nearest
 
-from . import kinds
-from .settings import (
-    NAMES,
-    CheckpointSettings,
-    ControlSettings,
-    JobSettings,
-    NodeSettings,
-    Settings,
-    TorchrunSettings,
-    about,
-    doc_of,
-    env_names,
-    flag_of,
-)
-from .toml_file import read_file
+from .settings import GROUPS, NAMES, Settings, about, doc_of, env_names, flag_of, masked
+from .value_types import InvalidValueError, convert
+
+G = TypeVar("G")
+_Given = dict[str, tuple[Any, str]]  # The unconverted value and its source, by the name of the setting.
+
+FILE = "reknit.toml"
+PYPROJECT = "pyproject.toml"
 
 INTERNAL_ENV = (
     "REKNIT_ENDPOINT",
     "REKNIT_AGENT",
     "REKNIT_WORKER",
-    "REKNIT_SECRET",
     "REKNIT_RANK_WORKER",
     "REKNIT_TRACE_DIR",
     "REKNIT_TRACE_JOB",
-    "REKNIT_LOG_FORMAT",
-    "REKNIT_LOG_LEVEL",
-    "REKNIT_ALERT_WEBHOOK",
-    "REKNIT_ALERT_FORMAT",
-    "REKNIT_ALERT_COMMAND",
-    "REKNIT_ALERT_SEVERITY",
-    "REKNIT_ALERT_GROUP",
-    "REKNIT_MONITOR_HOST",
-    "REKNIT_NATS_SYSTEM_PASSWORD",
     "REKNIT_PRELOAD_MODULES",
-    "REKNIT_PROVIDER",
-    "REKNIT_PROVIDER_JOBS",
     "REKNIT_NODES_THERE",
     "REKNIT_INSTANCE",
-    "REKNIT_MONITOR_PORT",
-    "REKNIT_MONITOR_PORT_FILE",
-    "REKNIT_MONITOR_TOKEN_FILE",
 )
-"""Variables that are no settings: what processes tell each other, and what single services read."""
+"""Variables that are not settings. One reknit process sets them for another."""
+
+NOT_FOR_NEW_NODES = (
+    *INTERNAL_ENV,
+    *(env_names(name)[0] for name in NAMES if about(name).metadata["exported"] or about(name).metadata["secret"]),
+)
+"""Variables that a node must not inherit from the monitor whose provider starts it."""
+
+
+class InvalidSettingError(UsageError):
+    """A setting has an invalid value. ``source`` names the flag, variable or file that set it."""
+
+    def __init__(self, setting: str, source: str, problem: str) -> None:
+        super().__init__(f"{setting} {problem} (from {source})", hint=doc_of(setting))
+        self.setting = setting
+        self.source = source
 
 
 def resolve(flags: Mapping[str, Any], env: Mapping[str, str], folder: Path) -> Settings:
-    """Resolve every setting: flag, else environment, else file, else default.
+    """Resolve every setting. A flag whose value is None and a variable that is empty count as not set.
 
-    A UsageError names a setting whose value is not of its kind, and where that came from; or an unknown key in the
-    file.
+    Raises:
+        InvalidSettingError: A value does not match the type of its setting.
+        UsageError: The file cannot be read, or has a key that is not a setting.
     """
-    file, in_file = read_file(folder, NAMES)
-    values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
-    for name in NAMES:
-        raw, source = _raw(name, flags, env, file, in_file)
-        values[name] = about(name).default if source == "default" else _parsed(name, raw, source)
-        sources[name] = source
-
-    def of(concern: type) -> dict[str, Any]:
-        return {f.name: values[f.name] for f in dataclasses.fields(concern)}
-
+    from_flags = {name: (value, f"flag {flag_of(name)}") for name, value in flags.items() if value is not None}
+    given = _given_in_directory(folder) | _given_in_environment(env) | from_flags
     return Settings(
-        job=JobSettings(**of(JobSettings)),
-        node=NodeSettings(**of(NodeSettings)),
-        checkpoint=CheckpointSettings(**of(CheckpointSettings)),
-        control=ControlSettings(**of(ControlSettings)),
-        torchrun=TorchrunSettings(**of(TorchrunSettings)),
-        sources=sources,
+        **{attribute: _build(group, given) for attribute, group in GROUPS.items()},
+        sources={name: given[name][1] if name in given else "default" for name in NAMES},
     )
 
 
-def _raw(
-    name: str, flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None, in_file: Mapping[str, Any]
-) -> tuple[Any, str]:
-    if flags.get(name) is not None:
-        return flags[name], f"flag {flag_of(name)}"
-    for variable in env_names(name):
-        if env.get(variable):
-            return env[variable], f"environment {variable}"
-    if name in in_file:
-        return in_file[name], f"file {file}"
-    return None, "default"
-
-
-def _parsed(name: str, raw: Any, source: str) -> Any:
-    try:
-        return about(name).metadata["parse"](raw)
-    except UsageError as error:
-        raise UsageError(f"{name} cannot be used: {error} (from {source})", hint=doc_of(name)) from None
-    except kinds.Unfit as error:
-        said = ", ".join(map(str, raw)) if isinstance(raw, list | tuple) else raw
-        instead = "" if isinstance(error, kinds.Named) else f", not {said!r}"
-        raise UsageError(f"{name} {error}{instead} (from {source})", hint=doc_of(name)) from None
+def from_environment(group: type[G], env: Mapping[str, str]) -> G:
+    """Return one group of settings in a process that a reknit command has started."""
+    return _build(group, _given_in_environment(env))
 
 
 def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
-    """`REKNIT_*` variables that nothing reads, each with the nearest known one (or empty): a slip of the pen."""
-    read = [v for name in NAMES for v in env_names(name)] + list(INTERNAL_ENV)
-    return [(v, nearest(v, read)) for v in sorted(env) if v.startswith("REKNIT_") and v not in read]
+    """Return the `REKNIT_*` variables that reknit does not read, each with the most similar known one, if any."""
+    known = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
+    return [(v, nearest(v, known)) for v in sorted(env) if v.startswith("REKNIT_") and v not in known]
+
+
+def _build(group: type[G], given: _Given) -> G:
+    types = get_type_hints(group, include_extras=True)
+    return group(**{name: _convert(name, kind, *given[name]) for name, kind in types.items() if name in given})
+
+
+def _convert(name: str, kind: Any, value: Any, source: str) -> Any:
+    try:
+        return convert(value, kind)
+    except InvalidValueError as error:
+        raise InvalidSettingError(name, source, f"{error}, not {masked(name, value)!r}") from None
+    except UsageError as error:
+        raise InvalidSettingError(name, source, f"cannot be used: {error}") from None
+
+
+def _given_in_environment(env: Mapping[str, str]) -> _Given:
+    given: _Given = {}
+    for name in NAMES:
+        if variable := next(filter(env.get, env_names(name)), None):
+            given[name] = env[variable], f"environment {variable}"
+    return given
+
+
+def _given_in_directory(folder: Path) -> _Given:
+    if (folder / FILE).is_file():
+        return _given_in_table(folder / FILE, "", _read_toml(folder / FILE))
+    file = folder / PYPROJECT
+    if not file.is_file():
+        return {}
+    try:
+        table = _read_toml(file).get("tool", {}).get("reknit")
+    except UsageError:
+        if "tool.reknit" in file.read_text(encoding="utf-8", errors="replace"):
+            raise
+        return {}  # An invalid file that does not configure reknit must not prevent a run.
+    return _given_in_table(file, "[tool.reknit] ", table) if isinstance(table, dict) else {}
+
+
+def _given_in_table(file: Path, title: str, table: dict[str, Any]) -> _Given:
+    given: _Given = {}
+    for key, value in table.items():
+        name = key.replace("-", "_")
+        if name not in NAMES:
+            hint = did_you_mean(name, NAMES) or "`reknit config show` lists them all"
+            raise UsageError(f"{file}: {title}{key!r} is not a setting", hint=hint)
+        given[name] = value, f"file {file}"
+    return given
+
+
+def _read_toml(file: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(file.read_text(encoding="utf-8"))
+    except (OSError, UnicodeDecodeError) as error:
+        raise UsageError(f"{file} cannot be read: {error}") from error
+    except MALFORMED as error:
+        raise UsageError(f"{file} is not valid TOML: {error}") from error

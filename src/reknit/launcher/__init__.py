@@ -1,1 +1,15 @@
-"""What `reknit run` does on a node: checks, enters the job, starts the agent, shows progress, sums up the end."""
+"""The implementation of the `reknit` commands. `reknit.cli` parses the arguments and calls this package.
+
+`reknit run` starts at `launcher.run_node`, and uses these modules in order:
+
+1. `torchrun_flags`, `find_script`, `run_spec` and `preflight` turn the settings into a validated description of the run.
+2. `rendezvous`, `find_or_start_broker`, `broker` and `control_plane` find or start the broker and the services.
+3. `enter_job` starts a run or joins one. `run_record` stores the run next to its checkpoints.
+4. `process_supervisor` starts the agent and restarts processes that exit. `preemption` and `host_list_reporter` watch
+   for preemption notices and changes of the host list.
+5. `observer` and `progress` display the run, and `outcome` summarizes it.
+
+Other commands use `shared_control_plane` (`up` and `down`), `machine_checks` (`doctor`), `dashboard` (`page`) and
+`trace_files` (`debug trace`). Commands that inspect or change a job reach it through `job_reader` and `job_status`.
+All terminal output goes through `output`. This package must not import torch.
+"""

@@ -271,11 +271,6 @@ def _passed_over(standing: Sequence[Line]) -> str:
     return f"it begins at step 0; with --resume RUN it would go on from an earlier run: {known}"
 
 
-def workers_of(spec: JobSubmitted, nproc: int) -> int:
-    """How many workers a node starts with: a job of one node has its spares there, else other nodes bring them."""
-    return nproc + (spec.spares if spec.max_nodes == 1 else 0)
-
-
 def size(spec: JobSubmitted) -> str:
     """How many workers a job has, and how many of them are spares, in words."""
     least, most = spec.min_nodes * spec.nproc_per_node, spec.max_nodes * spec.nproc_per_node

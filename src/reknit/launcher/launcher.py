@@ -15,36 +15,48 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import time
+import uuid
 
 import psutil
 
 from reknit.bus.bus import Bus, Received
-from reknit.config.home import JobFolder, Mark, NodeRun
-from reknit.config.settings import usable_cores
+from reknit.config import socket_folder
+from reknit.config.home import Home, JobFolder, Mark, NodeRun
+from reknit.config.settings import Settings, usable_cores
 from reknit.events import DrainAsked, JobFinished, ModeSelected
 from reknit.run.lifecycle import first_difference
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, RunFailed, Unauthorized, UsageError
 from reknit.runtime.telemetry import environment
 
-from . import agent_command, process_supervisor, rendezvous
-from .agent_command import AGENT
+from . import output, process_supervisor, rendezvous, torchrun_flags
 from .control_plane import Plane
-from .enter_job import enter, workers_of
+from .enter_job import enter
+from .find_script import find
 from .host_list_reporter import HostReader
 from .job_reader import LIVES, answering, run_service
 from .local_addresses import route_to
 from .observer import Observer
-from .outcome.inferred_outcome import last_words
-from .outcome.ledger_proof import proof_of_ledger
-from .outcome.summary import Ending, in_short, lines, what_next
+from .outcome import Ending, in_short, last_words, lines, proof_of_ledger, what_next
 from .output import Colour, Screen
 from .preemption import Notices
 from .preflight import check_transport, crowded
 from .run_record import record_completion
-from .run_spec import Order, PlaneAt
+from .run_spec import (
+    AGENT,
+    Order,
+    PlaneAt,
+    agent_program,
+    key_for,
+    order_of,
+    plane_of,
+    random_name,
+    take_secret,
+    workers_of,
+)
 
 LAUNCHER = "launcher"
 _LOOK = 0.25  # seconds between two looks at how things are
@@ -54,6 +66,44 @@ _SAVED = 10.0  # seconds to wait, once all have ended, for a checkpoint of which
 _MARGIN = 10.0  # seconds beyond its own grace that an agent may take to end
 _TELLS_THE_END = ("job", "node", "worker", "world", "checkpoint")
 """Areas of the log that the summary of a run needs: all but its steps."""
+
+
+def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
+    """Validate the command, take part in the job as one node, and return the exit code of `reknit run`."""
+    flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
+    for note in flags.notes:
+        output.note(note)
+    found = find(script, args, module=flags.module, no_python=flags.ranks.no_python)
+    socket_folder.check()
+    home = Home.at(settings.control.home)
+    secret = take_secret(settings)
+    meeting = None
+    if flags.rendezvous is not None:
+        meeting = rendezvous.locate(flags.rendezvous, job=flags.job, secret=secret, home=home, host=settings.node.host)
+    folder = home.job(meeting.job if meeting else flags.job or random_name(found.stem))
+    unknown = not folder.path.exists()
+    launch = None
+    with contextlib.ExitStack() as stack:
+        if flags.job and not settings.job.job and settings.job.nnodes.most == 1:
+            # As with torchrun, single-node commands that share an --rdzv-id are independent of each other.
+            folder.make()
+            if not stack.enter_context(folder.reserve()):
+                folder, unknown = home.job(random_name(flags.job)), True
+        at = plane_of(settings, home, folder, meeting)
+        key = key_for(home, at, folder.name)
+        if key is not None:
+            os.umask(0o077)  # checkpoints, cached data, logs: of this process and all that it starts
+        folder.make()
+        screen = Screen()
+        try:
+            order = order_of(settings, flags, found, folder, secret=secret, key=key, meeting=meeting)
+            launch = Launch(order, folder, at, screen)
+            return asyncio.run(launch.run())
+        finally:
+            screen.close()
+            # If no run started, `reknit status` must not find a job. Another node may share the directory, though.
+            if unknown and not (launch and launch.taking_part) and not folder.controlled:
+                shutil.rmtree(folder.path, ignore_errors=True)
 
 
 class Launch:
@@ -145,7 +195,7 @@ class Launch:
             self._beside.start(self._hosts.tell(bus, self._seen, self._address))
         self._beside.start(self._heed_notice())
         if not self._signals:
-            agent = agent_command.program(
+            agent = agent_program(
                 self._order,
                 self._spec,
                 node=self._node,

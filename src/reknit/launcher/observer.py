@@ -26,7 +26,7 @@ from reknit.status.fold import hear, see
 from reknit.status.status import GONE, Saving, Status
 
 from .control_plane import Plane
-from .outcome.root_cause import Failures
+from .outcome import Failures
 from .output import Screen
 from .progress import MODE_LINES, Awaited, line_of, live_line, mark, missing, underway
 

@@ -1,4 +1,9 @@
-"""What a run is to do, worked out and checked from the settings before anything is started."""
+"""Turns the settings of `reknit run` into a description of the run, and validates it before any process starts.
+
+A setting reaches the code that uses it in one of two ways. `order_of` copies the settings of the whole job into the
+`JobSubmitted` event. `agent_program` copies the settings of this node into the `AgentContext`; a field of
+`RunContext` is filled automatically from the node setting or the `JobSubmitted` field of the same name.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +20,18 @@ import msgspec
 from reknit.checkpoint.formats.find_weight_files import weight_files
 from reknit.checkpoint.object_store import folder_at
 from reknit.checkpoint.storage_interface import is_address
-from reknit.config import scaling_goal
-from reknit.config.child_process_env import Endpoint, RankOptions
+from reknit.config import child_process_env, scaling_goal
+from reknit.config.child_process_env import AgentContext, Endpoint, RankOptions
 from reknit.config.discovery import labels
 from reknit.config.discovery.read_hosts import Source, source_of
-from reknit.config.home import Home, JobFolder, read_secret, secret_check
+from reknit.config.home import Home, JobFolder, read_secret, secret_check, write_private
 from reknit.config.settings import NodeSettings, Settings
 from reknit.events import JobSubmitted
 from reknit.run.platform_run_id import identity
 from reknit.runtime.errors import Unauthorized, UsageError
 from reknit.security.key_file import Key, key_path, read_key
 
-from . import find_or_start_broker, output
+from . import find_or_start_broker, output, process_supervisor
 from .find_script import Script
 from .local_addresses import check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
@@ -34,6 +39,9 @@ from .rendezvous import Meeting, derive
 from .torchrun_flags import Interpretation, name_from
 
 _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
+AGENT = "agent"
+_LONGEST = 100_000
+"""Bytes; Linux takes no more than 128 KiB in one variable, and `train.py data/*` has more files than that."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -76,8 +84,9 @@ def random_name(stem: str) -> str:
 
 def take_secret(settings: Settings) -> str:
     """Return the secret that the user has given, if any, and remove it from the environment that children inherit."""
-    from_environment = os.environ.pop("REKNIT_SECRET", "").strip()
-    return read_secret(Path(settings.control.secret_file)) if settings.control.secret_file else from_environment
+    os.environ.pop("REKNIT_SECRET", None)
+    control = settings.control
+    return read_secret(Path(control.secret_file)) if control.secret_file else control.secret.strip()
 
 
 def order_of(
@@ -154,11 +163,11 @@ def order_of(
         # where arithmetic may differ the weights do, and nothing is wrong with that
         verify_weights=wanted.verify_weights and wanted.numerics == "strict",
         transport=wanted.transport,
-        numerics=wanted.numerics,  # type: ignore[arg-type]  # the setting takes no other words
+        numerics=wanted.numerics,
         chaos=wanted.allow_chaos,
         autoscale=_autoscale(wanted.autoscale),
-        foresee=wanted.foresee,  # type: ignore[arg-type]  # the same
-        gossip=wanted.gossip if wanted.nnodes.most > 1 else "off",  # type: ignore[arg-type]  # the same
+        foresee=wanted.foresee,
+        gossip=wanted.gossip if wanted.nnodes.most > 1 else "off",
     )
     if key is not None:
         check_torch_connections(node, spec)
@@ -251,3 +260,53 @@ def plane_of(settings: Settings, home: Home, folder: JobFolder, meeting: Meeting
 def _warn_of_loopback(settings: Settings) -> None:
     if settings.job.nnodes.most > 1 and is_loopback(settings.node.host or "127.0.0.1"):
         output.note("the broker listens on 127.0.0.1: nodes on other machines need --host with an address of this one")
+
+
+def workers_of(spec: JobSubmitted, nproc: int) -> int:
+    """How many workers a node starts with: a job of one node has its spares there, else other nodes bring them."""
+    return nproc + (spec.spares if spec.max_nodes == 1 else 0)
+
+
+def agent_program(
+    order: Order, spec: JobSubmitted, *, node: str, endpoint: Endpoint, host: str, folder: JobFolder
+) -> process_supervisor.Program:
+    """Return the agent's program."""
+    here, console = order.here, _console()
+    told = AgentContext(
+        **{
+            **child_process_env.of_run(spec, here),
+            "endpoint": endpoint.acting_as("agent", order.job, node),
+            "job": order.job,
+            "ring": order.ring,
+            "node": node,
+            "secret": order.secret,
+            "host": host,
+            "data_dir": str(Path(here.data_dir or folder.home / "data").expanduser().absolute()),
+        },
+        nproc=workers_of(spec, order.spec.nproc_per_node),
+        spares=workers_of(spec, 0),
+        script=order.script,
+        args=order.spec.args,
+        module=order.module,
+        identity=order.identity,
+        labels=order.labels,
+        log_dir=str(folder.logs),
+        log_bytes=here.log_size << 20,
+        memory_bytes=here.memory << 20,
+        preload=here.preload,
+        threads=here.threads,
+        gossip=spec.gossip,
+        ranks=msgspec.structs.replace(order.ranks, console=console),
+    )
+    text = child_process_env.to_env(told)
+    if len(text) > _LONGEST:
+        file = folder.path / f"agent-{node}.json"
+        write_private(file, text.encode())
+        text = f"@{file}"
+    env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(folder.traces)}
+    return dataclasses.replace(process_supervisor.module(AGENT, "reknit.worker.agent", env), pass_fds=console)
+
+
+def _console() -> tuple[int, ...]:
+    """Duplicate this process's stdin, stdout and stderr, which `reknit.cli.main` guarantees to be open."""
+    return tuple(os.dup(fd) for fd in range(3))

@@ -8,10 +8,10 @@ import re
 import signal
 from typing import Any
 
-from reknit.config import kinds
 from reknit.config.child_process_env import RankOptions
 from reknit.config.discovery.address import join
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
+from reknit.config.value_types import InvalidValueError, NonNegativeFloat, PositiveFloat, convert, split_list
 from reknit.events import Mode
 from reknit.events.subjects import MAX_NAME
 from reknit.runtime.errors import UsageError
@@ -25,12 +25,13 @@ _NO_EFFECT = {
     "logs_specs": "reknit always uses torchrun's default log layout",
     "numa_binding": "reknit does not bind ranks to CPUs; run numactl with --no-python instead",
 }
-_CONF_KINDS: dict[str, kinds.Parse] = {
-    "join_timeout": kinds.number(0, above=True),
-    "timeout": kinds.number(0, above=True),
-    "last_call_timeout": kinds.number(0),
-    "is_host": lambda value: kinds.yes_or_no({"t": "1", "y": "1", "f": "0", "n": "0"}.get(value.lower(), value)),
+_CONF_TYPES: dict[str, Any] = {
+    "join_timeout": PositiveFloat,
+    "timeout": PositiveFloat,
+    "last_call_timeout": NonNegativeFloat,
+    "is_host": bool,
 }
+_SHORT_BOOLEANS = {"t": "true", "y": "true", "f": "false", "n": "false"}
 _TORCHRUN_FLAGS = (
     *(field.name.replace("_", "-") for field in dataclasses.fields(TorchrunSettings)),
     *("nnodes", "nproc-per-node", "max-restarts", "local-addr", "shutdown-timeout"),
@@ -111,7 +112,7 @@ def interpret(settings: Settings, *, unique_id: str) -> Interpretation:
         log_dir=flags.log_dir,
         redirects=_parse_streams(flags.redirects),
         tee=_parse_streams(flags.tee),
-        local_ranks_filter=tuple(map(int, kinds.several(flags.local_ranks_filter))),
+        local_ranks_filter=tuple(map(int, split_list(flags.local_ranks_filter))),
         duplicate_stdout_filters=_parse_filters(flags.duplicate_stdout_filters),
         duplicate_stderr_filters=_parse_filters(flags.duplicate_stderr_filters),
         stop_signals=_parse_signals(flags.signals_to_handle),
@@ -167,14 +168,14 @@ def parse_endpoint(endpoint: str) -> tuple[str, int]:
 def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
     """Return the supported options of ``--rdzv-conf``, and the keys of all others."""
     options, unknown = {}, []
-    for item in kinds.several(text):
+    for item in split_list(text):
         key, value = (part.strip() for part in item.split("=", 1))
-        if key not in _CONF_KINDS:
+        if key not in _CONF_TYPES:
             unknown.append(key)
             continue
         try:
-            options[key] = _CONF_KINDS[key](value)
-        except kinds.Unfit as error:
+            options[key] = convert(_SHORT_BOOLEANS.get(value.lower(), value), _CONF_TYPES[key])
+        except InvalidValueError as error:
             raise UsageError(f"invalid --rdzv-conf: {key} {error}, not {value!r}") from None
     return options, unknown
 
@@ -190,7 +191,7 @@ def _parse_filters(text: str) -> tuple[str, ...]:
 
 
 def _parse_signals(text: str) -> tuple[int, ...]:
-    return tuple(dict.fromkeys(int(signal.Signals[name]) for name in (*kinds.several(text), "SIGTERM", "SIGINT")))
+    return tuple(dict.fromkeys(int(signal.Signals[name]) for name in (*split_list(text), "SIGTERM", "SIGINT")))
 
 
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
@@ -209,5 +210,5 @@ def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
         reasons |= dict.fromkeys(("rdzv_endpoint", *master), "the nodes meet at the broker of --nats")
     notes = [f"{flag_of(name)} has no effect: {reason}" for name, reason in reasons.items() if settings.given(name)]
     if unknown_conf_keys:
-        notes.append(f"--rdzv-conf {', '.join(unknown_conf_keys)} has no effect: reknit reads {', '.join(_CONF_KINDS)}")
+        notes.append(f"--rdzv-conf {', '.join(unknown_conf_keys)} has no effect: reknit reads {', '.join(_CONF_TYPES)}")
     return tuple(notes)

@@ -91,8 +91,10 @@ def _to_stderr(*_args: Any) -> structlog.WriteLogger:
     return structlog.WriteLogger(sys.stderr)
 
 
-def _level() -> int:
-    return logging.getLevelNamesMapping().get(os.environ.get(LEVEL, "info").upper(), logging.INFO)
+def apply_level() -> None:
+    """Apply the level in the environment. The CLI calls this again after it has exported its settings."""
+    level = logging.getLevelNamesMapping().get(os.environ.get(LEVEL, "info").upper(), logging.INFO)
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(level))
 
 
 structlog.configure(
@@ -104,7 +106,7 @@ structlog.configure(
         _short_exception,
         _render,
     ],
-    wrapper_class=structlog.make_filtering_bound_logger(_level()),
     logger_factory=_to_stderr,
     cache_logger_on_first_use=False,
 )
+apply_level()

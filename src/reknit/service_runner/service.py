@@ -54,7 +54,7 @@ collection takes 25 to 80 ms where a thousand workers are known, and came every 
 _LAST_WORDS = 2.0  # seconds for what is under way when the service is told to end
 _MEASURE_EVERY = 30.0  # seconds between two looks at the broker's clock
 _TICKS_AFTER_END = 30.0  # seconds that a finished job still gets ticks
-_FAILING = 60.0  # seconds that a failed input is shown to `reknit registry`
+_FAILING = 60.0  # seconds that a failed input is shown to `reknit status --services`
 _REASON = 200  # characters of it
 
 S = TypeVar("S")

@@ -1,4 +1,4 @@
-"""What is known of each node of a job: folded from the log, and as plain values, which is what `reknit nodes` shows.
+"""What is known of each node of a job: folded from the log, and as plain values, which is what `reknit status --nodes` shows.
 
 Pure, as `status` is.
 """

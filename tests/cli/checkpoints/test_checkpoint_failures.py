@@ -147,7 +147,7 @@ def test_a_node_that_cannot_write_where_the_run_saves_does_not_join(place: Place
     assert f"job t keeps its checkpoints in {place.folder}/ck, and this node cannot write there: " in refused.shown
     assert "Read-only file system" in refused.shown
     assert "Traceback" not in refused.shown
-    assert {m["node"] for m in place.json("world", "--job", "t")["members"]} == {"n"}
+    assert {m["node"] for m in place.json("status", "--membership", "--job", "t")["members"]} == {"n"}
     place.open("gate")
     assert place.commands[0].wait() == 0
     place.nothing_left()

@@ -16,7 +16,7 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
 )
-from reknit.launcher.outcome.summary import unsaved
+from reknit.launcher.outcome import unsaved
 from reknit.launcher.progress import line_of
 from reknit.status.fold import see
 from reknit.status.status import Status

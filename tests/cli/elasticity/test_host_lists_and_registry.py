@@ -1,4 +1,4 @@
-"""`reknit run --discover` and `reknit registry` with real launchers, brokers, services and agents."""
+"""`reknit run --discover` and `reknit status --services` with real launchers, brokers, services and agents."""
 
 from __future__ import annotations
 
@@ -42,23 +42,26 @@ def test_a_list_of_hosts_says_who_takes_part_and_the_registry_who_is_there(place
     second = place.start(*common, "--node", "b", script, "gate")
     until(lambda: second.out.count("up") >= 2, "node b runs as many ranks as the list specifies", 60.0)
     assert "awaited  c (4 workers)" in place.call("status", "--job", "j").out
-    assert {n["node"]: n["labels"]["rack"] for n in place.json("nodes", "--job", "j")} == {"a": "r1", "b": "r1"}
+    assert {n["node"]: n["labels"]["rack"] for n in place.json("status", "--nodes", "--job", "j")} == {
+        "a": "r1",
+        "b": "r1",
+    }
 
     wanted = {f"reknit-{name}" for name in ("membership", "shards", "checkpoint", "monitor")}
     rows: dict[str, Any] = {}
 
     def all_there() -> bool:
         rows.clear()
-        rows.update({r["name"]: r for r in place.json("registry", "ls", "--job", "j")})
+        rows.update({r["name"]: r for r in place.json("status", "--services", "--job", "j")})
         return rows.keys() == wanted and all(r["health"] == "passing" for r in rows.values())
 
     until(all_there, "all services answer")
     assert rows["reknit-monitor"]["address"].startswith("http://127.0.0.1:")
     assert rows["reknit-membership"]["reason"] == "1 job at work"
-    shown = place.call("registry", "ls", "--job", "j").out
+    shown = place.call("status", "--services", "--job", "j").out
     assert [line.split()[0] for line in shown[1:]] == sorted(wanted)
 
-    watch = place.start("registry", "watch", "--job", "j", "--json")
+    watch = place.start("status", "--services", "--follow", "--job", "j", "--json")
     until(lambda: len(watch.out) >= len(wanted), "all are told")
 
     def told(what: str) -> int:

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.launcher.parse_cloud_notices import CLOUDS, notice
-from reknit.launcher.preemption import Notices
+from reknit.launcher.preemption import CLOUDS, Notices, notice
 from reknit.runtime.errors import UsageError
 from support.launchers import Place
 from support.runs.jobs import PATIENCE, Job

@@ -58,13 +58,13 @@ def nodes(place: Place, request: pytest.FixtureRequest) -> Iterator[dict[str, Co
 
 
 def members(place: Place) -> set[str]:
-    found = place.call("world", "--job", "t", "--json", code=None)
+    found = place.call("status", "--membership", "--job", "t", "--json", code=None)
     world = json.loads("\n".join(found.out)) if found.process.returncode == 0 else None
     return {m["worker"] for m in world["members"]} if world else set()
 
 
 def row(place: Place, node: str) -> dict[str, Any]:
-    return next(n for n in place.json("nodes", "--job", "t") if n["node"] == node)
+    return next(n for n in place.json("status", "--nodes", "--job", "t") if n["node"] == node)
 
 
 def events(place: Place, kind: str) -> list[dict[str, Any]]:
@@ -102,7 +102,7 @@ def test_a_run_that_cannot_go_on_without_a_node_in_quarantine_goes_on_with_it(
     (place.folder / "bad").unlink()
     (held,) = events(place, "node.held")
     until(lambda: members(place) == {"a-0", "b-0"}, "it is let in", 120.0)
-    world = place.json("world", "--job", "t")
+    world = place.json("status", "--membership", "--job", "t")
     assert world["status"] == "running"
     committed = place.json("status", "--job", "t")["progress"]["committed"]
     until(lambda: place.json("status", "--job", "t")["progress"]["committed"] > committed, "it trains", 60.0)

@@ -25,8 +25,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.launcher.outcome.root_cause import Failures
-from reknit.launcher.outcome.summary import Ending, lines
+from reknit.launcher.outcome import Ending, Failures, lines
 from reknit.launcher.progress import line_of, live_line, mark, underway
 from reknit.sampling.micro_batch_assignment import split
 from reknit.status.describe_worker_counts import TO_GET_ONE

@@ -1,4 +1,4 @@
-"""Services answer as NATS asks (`$SRV`), so that `reknit registry` and `nats micro ls` find them."""
+"""Services answer as NATS asks (`$SRV`), so that `reknit status --services` and `nats micro ls` find them."""
 
 from __future__ import annotations
 

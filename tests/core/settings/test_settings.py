@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from reknit.config import settings
-from reknit.config.kinds import NodeSpan
-from reknit.config.resolve import resolve, unknown_env
+from reknit.config.resolve import InvalidSettingError, from_environment, resolve, unknown_env
+from reknit.config.value_types import NodeSpan
 from reknit.runtime.errors import UsageError
 
 
@@ -50,6 +50,9 @@ def test_precedence(
         ("PET_NPROC_PER_NODE", "auto", ("job", "nproc_per_node"), "auto"),
         ("PET_RDZV_ID", "abc", ("torchrun", "rdzv_id"), "abc"),
         ("PET_RDZV_ENDPOINT", "host:4222", ("torchrun", "rdzv_endpoint"), "host:4222"),
+        ("PET_NODE_RANK", "01", ("torchrun", "node_rank"), 1),
+        ("PET_NPROC_PER_NODE", "2", ("job", "nproc_per_node"), 2),
+        ("REKNIT_LOG_LEVEL", "DEBUG", ("log", "log_level"), "debug"),
         ("PET_MAX_RESTARTS", "3", ("job", "max_restarts"), 3),
         ("PET_LOCAL_ADDR", "10.0.0.1", ("node", "host"), "10.0.0.1"),
         ("REKNIT_RESUME", "latest", ("checkpoint", "resume"), "latest"),
@@ -103,18 +106,18 @@ def test_our_own_variable_goes_before_torchruns(tmp_path: Path) -> None:
         ("checkpoint-every-step = 3", "is not a setting", "did you mean 'checkpoint_every_steps'?"),
         ("zzz = 3", "'zzz' is not a setting", "`reknit config show` lists them all"),
         ("slots = ", "is not valid TOML", ""),
-        ("slots = 'many'", "slots must be a whole number of at least 0, not 'many' (from file", "Slots of a step"),
-        ("slots = true", "slots must be a whole number", ""),
-        ("slots = 1.5", "slots must be a whole number", ""),
-        ("job = 3", "job must be text", ""),
+        ("slots = 'many'", "slots must be an integer from 0 to 2147483647, not 'many' (from file", "Slots of a step"),
+        ("slots = true", "slots must be an integer", ""),
+        ("slots = 1.5", "slots must be an integer", ""),
+        ("job = 3", "job must be a name", ""),
         ("allow_chaos = 'perhaps'", "allow_chaos must be true or false", ""),
         ("resume = true", "resume must be auto, latest, never or a run ID", ""),
         ("last_call = nan", "last_call must be a number", ""),
         ('numerics = "loose"', "numerics must be strict or relaxed", ""),
         ("last_call = inf", "last_call must be a number", ""),
-        ("checkpoint_overhead = 1", "checkpoint_overhead must be a share of at most 50%", ""),
-        ("keep_best = 'accuracy'", "keep_best must say whether less of it is better or more", ""),
-        ("nnodes = '1:2:3'", "nnodes must be a number of nodes or MIN:MAX", ""),
+        ("checkpoint_overhead = 1", "checkpoint_overhead must be a fraction of at most 50%", ""),
+        ("keep_best = 'accuracy'", "keep_best must be a metric with a direction", ""),
+        ("nnodes = '1:2:3'", "nnodes must be a number of nodes, or MIN:MAX", ""),
     ],
 )
 def test_a_bad_file_is_named_with_the_nearest_known_key(tmp_path: Path, content: str, said: str, hint: str) -> None:
@@ -150,6 +153,42 @@ def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) ->
         assert doc.endswith(".") or "default" in doc
         again = resolve({name: value}, {}, tmp_path)
         assert again.sources[name] == f"flag {settings.flag_of(name)}"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("alert_format", "slak"),
+        ("alert_severity", "error"),
+        ("alert_group", "3601"),
+        ("monitor_port", "x"),
+        ("log_level", "loud"),
+    ],
+)
+def test_invalid_value_names_the_setting_and_its_source(tmp_path: Path, name: str, value: str) -> None:
+    variable = f"REKNIT_{name.upper()}"
+    with pytest.raises(InvalidSettingError) as raised:
+        resolve({}, {variable: value}, tmp_path)
+    assert (raised.value.setting, raised.value.source) == (name, f"environment {variable}")
+
+
+def test_secrets_appear_in_neither_errors_nor_repr(tmp_path: Path) -> None:
+    with pytest.raises(InvalidSettingError) as raised:
+        resolve({}, {"REKNIT_ALERT_WEBHOOK": "ftp://hunter2"}, tmp_path)
+    assert "hunter2" not in str(raised.value)
+    assert "hunter2" not in repr(resolve({}, {"REKNIT_SECRET": "hunter2"}, tmp_path))
+
+
+def test_child_process_receives_the_exported_settings_of_the_file(tmp_path: Path) -> None:
+    (tmp_path / "reknit.toml").write_text(
+        'alert_webhook = "http://x/"\nalert_group = 0\nprovider_jobs = ["a", "b"]\nmonitor_port = 8080\nsecret = "s"\n'
+    )
+    found = resolve({}, {"REKNIT_MONITOR_PORT": "9090"}, tmp_path)
+    assert found.monitor == settings.MonitorSettings(
+        alert_webhook="http://x/", alert_group=0.0, provider_jobs="a,b", monitor_port=9090
+    )
+    assert from_environment(settings.MonitorSettings, found.exported()) == found.monitor
+    assert "REKNIT_SECRET" not in found.exported()
 
 
 def test_variables_that_nothing_reads_are_found() -> None:

@@ -1,10 +1,10 @@
-"""What is known of each node: what `reknit nodes` shows."""
+"""What is known of each node: what `reknit status --nodes` shows."""
 
 from __future__ import annotations
 
 import time
 
-from reknit.cli.commands.inspect.nodes import row
+from reknit.cli.commands.status import node_row
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -116,13 +116,13 @@ def test_who_is_kept_out_why_and_until_when() -> None:
     status = told(JobSubmitted(run="r1", script="t.py"), came("a"), held("a", "flapping", 2000.0))
     (a,) = nodes(status, wall=1990.0)
     assert (a["state"], a["held_until"], a["reason"]) == ("held", 2000.0, "flapping it is")
-    assert row(a, 1990.0)[2] == "held"
-    assert "(10 s)" in str(row(a, 1990.0)[7])
+    assert node_row(a, 1990.0)[2] == "held"
+    assert "(10 s)" in str(node_row(a, 1990.0)[7])
     status = see(status, held("a", "failing", 3000.0), 9.0, 1009.0)
     (a,) = nodes(status, wall=1990.0)
     assert (a["state"], a["quarantined_until"], a["reason"]) == ("quarantined", 3000.0, "failing it is")
     (a,) = nodes(status, wall=3000.0)
-    assert (a["state"], a["reason"], row(a, 3000.0)[7]) == ("up", "", "")
+    assert (a["state"], a["reason"], node_row(a, 3000.0)[7]) == ("up", "", "")
     assert nodes(status)[0]["state"] == "up", "a log that nobody adds to keeps nobody out"
 
 
@@ -140,7 +140,7 @@ def test_a_node_that_left_and_how_many_take_part() -> None:
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["up"]) == ("gone", "drained: rack 3", False)
     assert (by["a"]["workers"], by["b"]["workers"]) == (1, 0)
     assert by["b"]["gone_at"] == 1006.0
-    assert str(row(by["b"], 10.0)[2]).startswith("gone since ")
+    assert str(node_row(by["b"], 10.0)[2]).startswith("gone since ")
     status = beat(see(status, came("b"), 9.0, 1009.0, 9), "b")
     by = {n["node"]: n for n in nodes(status, 10.0, 10.0)}
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == ("up", "", 1, 0.0)
@@ -153,8 +153,8 @@ def test_an_agent_that_nobody_hears_is_not_called_up() -> None:
     assert "killed, stopped, or cut off" in a["reason"]
     a, b = nodes(status, 14.0, 1500.0)
     assert (b["state"], b["silent"]) == ("silent", 4.0)
-    assert "until" not in str(row(b, 1500.0)[2]), "kept out all the same"
-    assert row(b, 1500.0)[7]
+    assert "until" not in str(node_row(b, 1500.0)[2]), "kept out all the same"
+    assert node_row(b, 1500.0)[7]
     status = beat(status, "a", "b", now=15.0)
     assert [n["state"] for n in nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
 
@@ -186,12 +186,14 @@ def test_when_it_was_heard_last() -> None:
     status = hear(told(JobSubmitted(run="r1", script="t.py"), came("a")), NodePulse(node="a", load=1.5), 7.0)
     (a,) = nodes(status, 9.0)
     assert (a["silent"], a["load"]) == (2.0, 1.5)
-    assert row(a, 0.0)[8] == "2.0 s ago"
+    assert node_row(a, 0.0)[8] == "2.0 s ago"
     (a,) = nodes(told(JobSubmitted(run="r1", script="t.py"), came("a")), 9.0)
     at = time.strftime("%T", time.localtime(1001.0))
-    assert (a["state"], a["silent"], row(a, 0.0)[8]) == ("silent", None, f"last event {at}"), "that is no heartbeat"
+    assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == ("silent", None, f"last event {at}"), (
+        "that is no heartbeat"
+    )
     (a,) = nodes(told(JobSubmitted(run="r1", script="t.py"), came("a")), 9.0, live=False)
-    assert row(a, 0.0)[2] == "gone", "nobody knows since when"
+    assert node_row(a, 0.0)[2] == "gone", "nobody knows since when"
 
 
 def test_another_run_begins_anew() -> None:

@@ -270,7 +270,7 @@ def test_workers_do_not_obey_where_chaos_is_not_allowed(place: Place) -> None:
     script = place.script("train.py", SCRIPT)
     run = place.start("run", "--job", "j", "--node", "n", str(script), "gate")
     run.until("loss ")
-    refused = place.call("chaos", "flip-bit", "--worker", "n-0", "--job", "j", code=2)
+    refused = place.call("debug", "chaos", "flip-bit", "--worker", "n-0", "--job", "j", code=2)
     assert "the workers of job 'j' do not obey" in refused.shown
     assert "--allow-chaos" in refused.shown
 
@@ -293,10 +293,10 @@ def test_workers_do_not_obey_where_chaos_is_not_allowed(place: Place) -> None:
 def test_the_command_asks_and_names_who_is_there(place: Place) -> None:
     run = start(place, 1)
     run.until("loss ")
-    wrong = place.call("chaos", "flip-bit", "--worker", "n-7", "--job", "j", code=2)
+    wrong = place.call("debug", "chaos", "flip-bit", "--worker", "n-7", "--job", "j", code=2)
     assert "there are: n-0" in wrong.shown
-    wrong = place.call("chaos", "flip-bit", "--worker", "n-0", "--target", "weight", "--job", "j", code=2)
+    wrong = place.call("debug", "chaos", "flip-bit", "--worker", "n-0", "--target", "weight", "--job", "j", code=2)
     assert "did you mean 'weights'?" in wrong.shown
-    place.call("chaos", "flip-bit", "--worker", "n-0", "--at-step", "100000", "--job", "j")
+    place.call("debug", "chaos", "flip-bit", "--worker", "n-0", "--at-step", "100000", "--job", "j")
     place.open("gate")
     assert run.wait(120.0) == 0, run.shown

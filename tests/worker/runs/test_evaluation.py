@@ -79,7 +79,7 @@ def test_a_worker_killed_in_an_evaluation(place: Place) -> None:
     script = place.script("train.py", SCRIPT)
     run = place.start("run", "--job", "t", "--node", "n", "--nproc-per-node", "3", str(script), "hold")
     until((place.folder / "n-1.held").exists, "n-1 in the evaluation", 120.0)
-    (pid,) = [m["pid"] for m in place.json("world", "--job", "t")["members"] if m["worker"] == "n-1"]
+    (pid,) = [m["pid"] for m in place.json("status", "--membership", "--job", "t")["members"] if m["worker"] == "n-1"]
     os.kill(pid, signal.SIGKILL)
     assert run.wait(120.0) == 0, run.shown
     assert found(run.shown) == alone(place, script)
@@ -94,7 +94,7 @@ def test_a_worker_that_hangs_in_an_evaluation_is_found_and_replaced(place: Place
     )
     assert run.wait(180.0) == 0, run.shown
     assert found(run.shown) == alone(place, script)
-    worlds = place.json("world", "--history", "--job", "t")
+    worlds = place.json("status", "--membership", "--history", "--job", "t")
     assert any("n-1 died: it is on step 5" in w["reason"] for w in worlds), run.shown
     place.nothing_left()
 

@@ -1,1 +1,1 @@
-"""The verbs of `reknit`, one file each: for jobs, to look at them, and for a machine or a cluster."""
+"""One module for each command of `reknit`. Importing a module registers its command with `reknit.cli.app`."""

@@ -15,9 +15,9 @@ from rich.live import Live
 
 from reknit.bus.bus import Received
 from reknit.cli import status_lines
-from reknit.cli.job_status import told_of
 from reknit.events import AnyPulse, DrainAsked, JobScaled, WorkerPulse
 from reknit.launcher.job_reader import Look
+from reknit.launcher.job_status import told_of
 from reknit.runtime.errors import ReknitError
 from reknit.status import validate_request
 from reknit.status.fold import hear, see

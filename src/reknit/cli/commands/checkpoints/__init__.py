@@ -1,1 +1,0 @@
-"""Verbs about checkpoints: what there is, what is in one, in files of others, kept or gone."""

@@ -1,1 +1,0 @@
-"""Verbs for a machine or a cluster: set it up, check it, plan it."""

@@ -1,0 +1,51 @@
+"""`reknit config show`: every setting, its value and where that comes from."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import typer
+
+from reknit.cli import options
+from reknit.cli.app import app, verb
+from reknit.config.resolve import unknown_env
+from reknit.config.settings import env_names, masked
+from reknit.launcher import output
+
+group = typer.Typer(no_args_is_help=True, help="Settings.", rich_markup_mode=None)
+app.add_typer(group, name="config")
+
+
+@group.command("show")
+@verb
+def show(*, as_json: options.JsonFlag = False) -> None:
+    """Show the value, source and meaning of every setting in this directory. Secrets are masked."""
+    settings = options.settings()
+    for variable, like in unknown_env(os.environ):
+        output.warn(f"nothing reads {variable}" + (f"; did you mean {like}?" if like else ""))
+    rows: list[dict[str, Any]] = [
+        {
+            "name": name,
+            "value": masked(name, value if isinstance(value, int | float | str | bool) else str(value)),
+            "source": source,
+            "environment": list(env_names(name)),
+            "meaning": meaning,
+        }
+        for name, value, source, meaning in settings.items()
+    ]
+    if as_json:
+        output.document(rows)
+        return
+    output.table(
+        ("setting", "value", "from", "meaning"),
+        [(r["name"], _shown(r["value"]), r["source"], r["meaning"]) for r in rows],
+    )
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float):
+        return f"{value:g}"
+    return str(value) if value != "" else "-"

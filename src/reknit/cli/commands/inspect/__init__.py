@@ -1,1 +1,0 @@
-"""Verbs that look at jobs and change nothing."""

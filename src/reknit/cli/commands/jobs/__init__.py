@@ -1,1 +1,0 @@
-"""Verbs that begin, change and end jobs."""

@@ -1,0 +1,206 @@
+"""The types of settings and command-line values, and `convert`, which validates a value against one of them.
+
+A type is `str`, `bool`, a `Literal`, or an `Annotated` type with `msgspec.Meta` constraints. The description in `Meta`
+completes the error message "NAME must be ...". A function after `Meta` prepares the value before msgspec validates it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import signal
+import sys
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+import msgspec
+from msgspec import Meta
+
+from reknit.events.subjects import MAX_NAME
+
+from . import scaling_goal
+from .discovery import labels
+from .discovery.read_hosts import source_of
+
+MAX_NODE = 56  # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
+_MAX_INT = 2**31 - 1
+_MAX_FLOAT = sys.float_info.max  # Excludes infinity.
+_BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+class InvalidValueError(ValueError):
+    """A value does not match its type. ``expected`` describes the values that do."""
+
+    def __init__(self, expected: str) -> None:
+        super().__init__(f"must be {expected}")
+        self.expected = expected
+
+
+def convert(value: Any, kind: Any) -> Any:
+    """Convert text from a flag or a variable, or a TOML value, to the type ``kind``.
+
+    Raises:
+        InvalidValueError: The value does not match the type.
+        UsageError: The value is in a format that has its own parser, such as labels, and that parser rejects it.
+    """
+    base, meta, *steps = get_args(kind) if get_origin(kind) is Annotated else (kind, Meta())
+    try:
+        for step in steps:
+            value = step(value)
+        if base is bool:
+            value = _BOOLEANS.get(_lowercase(value), value)
+        elif base in (int, float) and isinstance(value, str):
+            value = base(value)  # Like torchrun, accept `01` and `.5`, which msgspec's lax mode rejects.
+        return msgspec.convert(value, kind)
+    except (ValueError, TypeError, msgspec.ValidationError):
+        plain = {str: "a string", bool: "true or false"}.get(base) or " or ".join(map(str, get_args(base)))
+        raise InvalidValueError(meta.description or plain) from None
+
+
+def split_list(value: Any) -> list[str]:
+    """Return the items of a comma-separated string, of a repeated flag, or of a TOML list."""
+    texts = [value] if isinstance(value, str) else msgspec.convert(value, list[str])
+    return [item.strip() for text in texts for item in text.split(",") if item.strip()]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeSpan:
+    """The minimum and maximum number of nodes of a job, as in torchrun's `--nnodes MIN:MAX`."""
+
+    least: int = 1
+    most: int = 1
+
+    def __str__(self) -> str:
+        return str(self.least) if self.least == self.most else f"{self.least}:{self.most}"
+
+
+ONE_NODE = NodeSpan()
+
+
+def _node_span(value: Any) -> NodeSpan:
+    least, colon, most = str(value).partition(":")
+    span = NodeSpan(int(least), int(most if colon else least))
+    if not 1 <= span.least <= span.most:
+        raise ValueError(value)
+    return span
+
+
+def _worker_count(value: Any) -> Any:
+    """Pass a word such as `gpu` through, because torch decides which device types exist."""
+    return _lowercase(value) if isinstance(value, str) and value.strip().isalpha() else convert(value, PositiveInt)
+
+
+def _percentage(value: Any) -> Any:
+    return float(value.strip()[:-1]) / 100 if isinstance(value, str) and value.strip().endswith("%") else value
+
+
+def _duration(value: Any) -> float:
+    text = str(value).strip()
+    if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", "0s" if text == "0" else text):
+        return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
+    raise ValueError(value)
+
+
+def _metric_goal(value: Any) -> str:
+    text = str(value).strip()
+    return f"min:{text}" if text.endswith("loss") and ":" not in text else text
+
+
+def _on_off_auto(value: Any) -> str:
+    return "auto" if _lowercase(value) == "auto" else "on" if convert(value, bool) else "off"
+
+
+def _signal_names(value: Any) -> str:
+    names = split_list(value)
+    if not set(names) <= signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP"}:
+        raise ValueError(value)
+    return ",".join(names)
+
+
+def _labels(value: Any) -> str:
+    return labels.text_of(labels.parse(value if isinstance(value, dict) else split_list(value)))
+
+
+def _scaling_goal(value: Any) -> str:
+    return scaling_goal.text_of(scaling_goal.parse(_comma_separated(value)))
+
+
+def _host_source(value: Any) -> str:
+    return str(source_of(convert(value, str))) if value else ""
+
+
+def _without_file_scheme(value: Any) -> str:
+    return str.removeprefix(value, "file://")
+
+
+def _comma_separated(value: Any) -> str:
+    return ",".join(split_list(value))
+
+
+def _stripped(value: Any) -> str:
+    return str(value).strip()
+
+
+def _lowercase(value: Any) -> str:
+    return _stripped(value).lower()
+
+
+def _integer(least: int, most: int = _MAX_INT) -> Meta:
+    return Meta(ge=least, le=most, description=f"an integer from {least} to {most}")
+
+
+def _matching(pattern: str, description: str) -> Meta:
+    return Meta(pattern=rf"\A(?:{pattern})\Z", description=description)
+
+
+def _name(longest: int) -> Meta:
+    description = f"a name of at most {longest} letters, digits, `_` and `-` that starts with a letter or digit"
+    return _matching(rf"|[A-Za-z0-9][A-Za-z0-9_-]{{0,{longest - 1}}}", description)
+
+
+NonNegativeInt = Annotated[int, _integer(0)]
+PositiveInt = Annotated[int, _integer(1)]
+OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not set.
+Port = Annotated[int, _integer(0, 65535)]
+NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
+PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
+AtMostAnHour = Annotated[float, Meta(ge=0, le=3600, description="a number of seconds from 0 to 3600")]
+Overhead = Annotated[float, Meta(ge=0, le=0.5, description="a fraction of at most 50%, such as 1%"), _percentage]
+Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
+
+JobName = Annotated[str, _name(MAX_NAME)]
+NodeName = Annotated[str, _name(MAX_NODE)]
+Names = Annotated[str, Meta(description="a list of names"), _comma_separated]
+Directory = Annotated[str, Meta(description="a path or a URL"), _without_file_scheme]
+HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]
+Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
+HostSource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
+ScalingGoal = Annotated[str, Meta(description="a goal such as efficiency=0.8, deadline=6h or cost"), _scaling_goal]
+MetricGoal = Annotated[
+    str, _matching(r"|(min|max):.+", "a metric with a direction, such as min:perplexity or max:accuracy"), _metric_goal
+]
+RunToResume = Annotated[
+    str,
+    _matching(
+        r"auto|latest|never|\d{8}-\d{6}-[0-9a-f]+", "auto, latest, never or a run ID from `reknit checkpoints ls`"
+    ),
+]
+OnOffAuto = Annotated[Literal["auto", "on", "off"], Meta(description="auto, 1 or 0"), _on_off_auto]
+LogLevel = Annotated[Literal["debug", "info", "warning", "error"], Meta(), _lowercase]
+LogFormat = Annotated[Literal["text", "json"], Meta(), _lowercase]
+
+# The formats of torchrun's flags.
+NodeRange = Annotated[NodeSpan, Meta(description="a number of nodes, or MIN:MAX with 1 <= MIN <= MAX"), _node_span]
+WorkerCount = Annotated[int | str, Meta(description="a positive integer, auto, cpu, gpu or xpu"), _worker_count]
+Streams = Annotated[
+    str,
+    _matching(r"[0-3]?|\d+:[0-3](,\d+:[0-3])*", "0, 1, 2 or 3, or a list of LOCAL_RANK:VALUE such as 0:1,1:3"),
+    _stripped,
+]
+LocalRanks = Annotated[str, _matching(r"(\d+(\s*,\s*\d+)*)?", "a list of local ranks such as 0,1"), _stripped]
+KeyValues = Annotated[
+    str, _matching(r"(\s*[^=,\s][^=,]*=\s*[^,\s][^,]*(,|$))*", "a list of KEY=VALUE, separated by commas"), _stripped
+]
+SignalNames = Annotated[
+    str, Meta(description="a list of signals that a process can handle, such as SIGTERM,SIGUSR1"), _signal_names
+]

@@ -1,1 +1,0 @@
-"""How a run ended, why, and what its last lines say of it."""
