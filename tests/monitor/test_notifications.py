@@ -13,24 +13,22 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_type_hints
 
-import httpxfrom typing import get_args, get_type_hints
-
+import httpx
 import pytest
-from reknit.config.settings import MonitorSettings
-from reknit.services.monitor.notifications.notice import SEVERITIES
 import stamina
 from msgspec import structs
 
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
+from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, JobFinished, WorkerStuck
-from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
+from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.service_runner.reducer_types import Tick, Told
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.notifications import formats, notifier, silencing
-from reknit.services.monitor.notifications.notice import Notice
+from reknit.services.monitor.notifications.notice import SEVERITIES, Notice
 from reknit.services.monitor.notifications.recipients import recipients
 from reknit.status import validate_request
 from support.buses import joined, until, wait_until

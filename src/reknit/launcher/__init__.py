@@ -2,7 +2,7 @@
 
 `reknit run` starts at `launcher.run_node`, and uses these modules in order:
 
-1. `torchrun_flags`, `find_script`, `run_spec` and `preflight` turn the settings into a validated description of the run.
+1. `torchrun_flags`, `find_script`, `run_spec` and `preflight` turn the settings into a validated run description.
 2. `rendezvous`, `find_or_start_broker`, `broker` and `control_plane` find or start the broker and the services.
 3. `enter_job` starts a run or joins one. `run_record` stores the run next to its checkpoints.
 4. `process_supervisor` starts the agent and restarts processes that exit. `preemption` and `host_list_reporter` watch

@@ -1,6 +1,6 @@
 """How a run ended: the root cause of a failure, the outcome, the ledger check, and the summary that is printed.
 
-A ring error is never the root cause. A worker reports one when it loses a neighbor, so the neighbor's exit is the cause.
+A ring error is never the root cause. A worker reports one when it loses a neighbor, whose exit is the cause.
 """
 
 from __future__ import annotations

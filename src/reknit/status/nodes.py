@@ -1,4 +1,4 @@
-"""What is known of each node of a job: folded from the log, and as plain values, which is what `reknit status --nodes` shows.
+"""The state of each node of a job, as derived from the event log and shown by `reknit status --nodes`.
 
 Pure, as `status` is.
 """
