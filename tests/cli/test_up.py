@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import time
 
 import pytest
@@ -67,6 +68,19 @@ def test_up_is_used_by_runs_and_down_ends_exactly_it(place: Place) -> None:
     assert not (place.home / "up/up.json").exists()
     assert "nothing to end" in place.call("down").shown
     assert place.json("status", "--job", "one")["state"] == "completed", "its log is still readable"
+    place.nothing_left()
+
+
+def test_services_receive_the_settings_of_the_file(place: Place) -> None:
+    """`reknit up` runs the services in another directory, so they cannot read the file themselves."""
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        place.script("reknit.toml", f'monitor_port = {port}\nlog_format = "json"\n')
+        place.call("up")
+        log = place.home / "up" / "logs" / "monitor.log"
+        until(lambda: f":{port}" in log.read_text(), "the monitor to report that its port is in use")
+        place.call("down")
+    assert any(json.loads(line)["level"] == "error" for line in log.read_text().splitlines() if f":{port}" in line)
     place.nothing_left()
 
 

@@ -48,18 +48,18 @@ def trace(
             "-n",
             metavar="N",
             parser=options.value(PositiveInt),
-            help="So many traces, the newest last; without it the newest death, and what followed it.",
+            help="Show the latest N traces. Default: the latest worker failure and the trace after it.",
         ),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Also checkpoints that went well.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Include successful checkpoints.")] = False,
     steps: Annotated[
-        bool, typer.Option("--steps", help="Steps: what each worker did in the newest one that was told.")
+        bool, typer.Option("--steps", help="Show what each worker did in the latest sampled step.")
     ] = False,
     as_json: options.JsonFlag = False,
 ) -> None:
-    """Draw the newest deaths, joins and other changes: one line a span, its offset, duration and process.
+    """Draw the traces of failures, joins and other changes, with one line for each span.
 
-    Read from this machine's files: of a job on several machines, what this one's processes had a part in.
+    The spans are read from local files, so spans of processes on other machines are not shown.
     """
     from reknit.launcher.job_reader import folder_of
 
@@ -134,21 +134,28 @@ def decode() -> None:
 @verb
 def flip_bit(
     *,
-    worker: Annotated[str, typer.Option("--worker", "-w", metavar="WORKER", help="Whose memory.", show_default=False)],
+    worker: Annotated[
+        str,
+        typer.Option(
+            "--worker", "-w", metavar="WORKER", help="The worker whose memory is changed.", show_default=False
+        ),
+    ],
     at_step: Annotated[
         int,
         typer.Option(
-            "--at-step", metavar="STEP", parser=options.value(OptionalIndex), help="Not before this step; -1: at once."
+            "--at-step", metavar="STEP", parser=options.value(OptionalIndex), help="The earliest step. -1 means now."
         ),
     ] = -1,
-    target: Annotated[str, typer.Option("--target", metavar="weights|moments|result", help="What.")] = "weights",
+    target: Annotated[
+        str, typer.Option("--target", metavar="weights|moments|result", help="The tensors to change.")
+    ] = "weights",
     bit: Annotated[
         int,
         typer.Option(
             "--bit",
             metavar="N",
             parser=options.value(OptionalIndex),
-            help="Which bit of all the target's bits; -1: any.",
+            help="The index of the bit in the target. -1 lets the worker choose.",
         ),
     ] = -1,
     job: options.JobFlag = None,
