@@ -121,7 +121,7 @@ def test_fsdp_resumes_from_the_other_node_when_a_node_is_lost(place: Place) -> N
     place.nothing_left()
 
 
-@pytest.mark.parametrize("kind", ["fsdp", pytest.param("ema", marks=slow)])
+@pytest.mark.parametrize("kind", ["fsdp", pytest.param("gan", marks=slow)])
 def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(place: Place, kind: str) -> None:
     samples = 2400
     # Batch normalization would reject a last batch of one sample.
