@@ -66,7 +66,7 @@ async def store(broker: Broker, job: str, steps: int, each: int) -> None:
         sent = 0
         for event in told(steps, each):
             letter = sealed(job, event, source="a", id=None, trace="")
-            await bus._connection.send(letter.subject, letter.data, headers=letter.headers)  # noqa: SLF001
+            await bus._connection.publish(letter.subject, letter.data, headers=letter.headers)  # noqa: SLF001
             sent += 1
             if sent % 500 == 0:
                 await stored(bus, sent)

@@ -28,6 +28,15 @@ def reknit(*arguments: str) -> list[str]:
     return ["setpriv", "--pdeathsig", "TERM", sys.executable, "-m", "reknit", *arguments]
 
 
+def draining_nodes() -> set[str]:
+    """Return the IDs of the nodes that Ray is draining.
+
+    This is the only use of Ray's private API, which has no public equivalent. The `ray` extra in pyproject.toml limits
+    Ray's version for that reason. Run tests/infra/test_ray.py before raising the limit.
+    """
+    return set(ray._private.state.state.get_draining_nodes())  # noqa: SLF001
+
+
 @ray.remote(scheduling_strategy="SPREAD")
 class Node:
     """One `reknit run`."""
@@ -59,7 +68,7 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
     flags += [f"--run-id=ray-{secrets.token_hex(4)}"]
     asked, placed, codes = {}, set(), []  # question on its way -> actor; actors that have a machine; how nodes ended
     while placed or not (codes or stop.is_set()):
-        draining = set(ray._private.state.state.get_draining_nodes())  # noqa: SLF001 - Ray has no public way to ask
+        draining = draining_nodes()
         while len(asked) < int(args.nnodes.rpartition(":")[2]) and not (codes or stop.is_set()):
             arguments = [*flags, f"--node=ray-{secrets.token_hex(3)}", *args.run]
             actor = Node.options(num_cpus=args.cpus, num_gpus=args.gpus).remote(arguments, endpoint, secret)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import xxhash
 
-from reknit.checkpoint import keep_best
+from reknit.checkpoint import policy
 from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, checkpoint_id
 from reknit.checkpoint.storage_interface import is_address
 from reknit.events import (
@@ -190,9 +190,7 @@ def _draft(view: View, flight: Flight, files: Mapping[int, StoredFile]) -> bytes
         workers=len(flight.writers),
         bytes=sum(stored.bytes for stored in files.values()),
         finite=flight.finite,
-        measured={keep_best.metric_of(spec.keep_best): view.measured[flight.step]}
-        if flight.step in view.measured
-        else {},
+        measured={policy.metric_of(spec.keep_best): view.measured[flight.step]} if flight.step in view.measured else {},
     )
     return msgpack_codec.encode(draft)
 

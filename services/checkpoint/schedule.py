@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.checkpoint.interval import interval_for_overhead
+from reknit.checkpoint.policy import interval_for_overhead
 
 from .view import ALL_LEAVE, JOB_STOPS, View
 

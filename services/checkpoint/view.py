@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.checkpoint import keep_best
+from reknit.checkpoint import policy
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     StoredFile,
@@ -152,7 +152,7 @@ def see(view: View, event: Event, now: float, trace: str = "") -> View:  # noqa:
         case CheckpointWritten() | CheckpointHeld():
             return _heard_of_files(view, event, now)
         case EvaluationFinished() if view.spec is not None and event.run == view.spec.run:
-            value = keep_best.value_of(view.spec.keep_best, event.name, event.means)
+            value = policy.value_of(view.spec.keep_best, event.name, event.means)
             return view if value is None else dataclasses.replace(view, measured={**view.measured, event.step: value})
         case CheckpointCommitted():
             return _committed(view, event)

@@ -12,7 +12,6 @@ from pathlib import Path
 import uvicorn
 from starlette.applications import Starlette
 
-from reknit.bus import timer_coalescing
 from reknit.config.discovery.address import join
 from reknit.config.discovery.address_family import family_of, loopback
 from reknit.config.home import write_private
@@ -33,11 +32,6 @@ class _Server(uvicorn.Server):
     def capture_signals(self) -> Iterator[None]:
         """Capture none."""
         yield
-
-    async def main_loop(self) -> None:
-        """Wake up when the service does anyway; 0: renew the `Date` header."""
-        while not await self.on_tick(0):
-            await timer_coalescing.sleep_to_multiple(0.25)
 
 
 @contextlib.asynccontextmanager

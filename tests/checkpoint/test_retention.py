@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile
-from reknit.checkpoint.retention import expendable
+from reknit.checkpoint.policy import expendable
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash="")
 CHUNK = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash="")

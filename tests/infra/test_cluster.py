@@ -10,11 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reknit.bus import event_log, replay
-from reknit.bus.nats_connection import early_election
 from reknit.events import JobSubmitted, WorkerExited, WorldChanged
-from reknit.security import authority
-from reknit.security.key_file import read_key
 from support.buses import joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.membership.stand_ins import Agent
@@ -130,60 +126,29 @@ async def test_replicas_that_were_asked_for_are_not_raised_by_others(cluster: Cl
         assert (await cluster.info())["config"]["num_replicas"] == 3
 
 
-async def term(cluster: Cluster) -> int:
-    account = read_key(cluster.endpoint.key).account if cluster.endpoint.key else "REKNIT"
-    (group,) = cluster.monitored(await cluster.leader(), f"raftz?acc={account}")[account].values()
-    return group["term"]
-
-
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("keys", [False, True], ids=["passwords", "keys"])
-async def test_an_election_is_called_for_a_dead_leader_only_and_no_read_waits_for_a_timeout(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: bool
-) -> None:
-    """Told by Raft's terms: a call takes one, and the election another."""
+async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(tmp_path: Path, keys: bool) -> None:
+    """The cluster keeps placing consumers on the dead broker, and later on the restarted one, whose replica lags."""
     with Cluster(tmp_path, keys=keys) as cluster:
         await cluster.formed()
         end = cluster.endpoint
         async with joined(end, "service", 60.0) as service, joined(end.acting_as("worker", "job"), "w", 60.0) as worker:
-            await service.disconnects(lambda *_: None)
-            await service.publish("job", numbered(1), deadline=60.0)
+            published: list[int] = []
 
-            async def terms_for_killing(behind: int) -> int:
-                await cluster.whole()
-                victim, before = (await cluster.leader() + behind) % 3, await term(cluster)
-                cluster.kill(victim)
-                # What is sent into a route that has just broken is lost, whoever leads.
-                await until(
-                    lambda: all(
-                        cluster.names[victim] not in str(cluster.monitored(i, "routez")) for i in {0, 1, 2} - {victim}
-                    )
-                )
-                with monkeypatch.context() as patch:
-                    for module in (event_log, replay):
-                        patch.setattr(module, "_ANSWER", 1e6)
-                    for bus in (worker, service) * 10:
-                        assert numbers(await asyncio.wait_for(bus.backlog(job="job", deadline=60.0), 60.0)) == [1]
-                cluster.start(victim)
-                await cluster.whole()
-                return await term(cluster) - before
+            async def publish_and_read(situation: str) -> None:
+                seconds = []
+                for bus in (worker, service) * 10:
+                    published.append(len(published))
+                    await service.publish("job", numbered(published[-1]), deadline=60.0)
+                    began = time.monotonic()
+                    assert numbers(await bus.backlog(job="job", deadline=60.0)) == published
+                    seconds.append(time.monotonic() - began)
+                print(f"{situation}: median read {statistics.median(seconds):.3f} s, slowest {max(seconds):.3f} s")
 
-            assert [await terms_for_killing(behind) for behind in (1, 2)] == [0, 0]
-            # on a busy machine the brokers' own timer may be first
-            assert sum([await terms_for_killing(0) >= 2 for _ in range(4)]) >= 2
-
-
-async def test_without_the_permission_nobody_goes_on_asking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    granted = authority.permissions
-
-    def fewer(role: str, job: str) -> tuple[list[str], list[str]]:
-        say, hear = granted(role, job)
-        assert role == "system" or not [one for one in say if one.startswith(("$NRG", "$SYS"))]
-        return [one for one in say if "RAFTZ" not in one], hear
-
-    monkeypatch.setattr(authority, "permissions", fewer)
-    with Cluster(tmp_path, keys=True) as cluster:
-        async with joined(cluster.endpoint, "service", 60.0) as bus:
-            system = await bus._news._to_system(cluster.endpoint, "service")
-            await asyncio.wait_for(early_election.call_elections(system, "any"), 60.0)
-            await system.round_trip(30.0)
+            await cluster.whole()
+            await publish_and_read("all brokers up")
+            follower = min({0, 1, 2} - {await cluster.leader(), await cluster.formed()})
+            cluster.kill(follower)
+            await publish_and_read("follower down")
+            cluster.start(follower)
+            await publish_and_read("follower restarted")

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from reknit import events
-from reknit.bus.nats_connection.connection import Connection, Forbidden
-from reknit.bus.nats_connection.jetstream_api import Refused, call
+from reknit.bus.connection import Connection, Forbidden
+from reknit.bus.jetstream import Refused, call
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, JobScaled, JobStopAsked, WorkerLeaving, WorkerPulse, kind_of
 from reknit.events.subjects import subject_of
@@ -39,7 +39,7 @@ def user(broker: Broker, key: str, role: str, job: str = JOB) -> Endpoint:
 
 async def may_publish(connection: Connection, subject: str) -> bool:
     with connection._inbox.question(subject) as (_, answer):
-        await connection.send(subject)
+        await connection.publish(subject)
         await connection.round_trip(30)  # a refusal comes before
         return not answer.done()
 
@@ -72,11 +72,11 @@ async def test_what_a_role_may_do(broker: Broker, keys: Keys, key: str, role: st
             "$SYS.REQ.ACCOUNT.PING.CONNZ",
         ):
             assert not await may_publish(mine, subject), subject
-        await mine.listen(f"live.reknit.{JOB}.>", print)
+        await mine.subscribe(f"live.reknit.{JOB}.>", print)
         theirs = (f"live.reknit.{OTHER}.>", f"reknit.{OTHER}.>", f"reknit-svc.run-{OTHER}.*", "reknit-svc.monitor.ping")
         for subject in (*theirs, ">", "live.>", "live.*.*.>", "_INBOX.>", "_INBOX.*.>", "$JS.>", "$SYS.>"):
             with pytest.raises(Forbidden):
-                await mine.listen(subject, print)
+                await mine.subscribe(subject, print)
 
 
 def test_workers_and_agents_may_publish_all_that_their_code_makes() -> None:
@@ -141,24 +141,24 @@ async def test_nobody_is_made_to_publish_for_another(broker: Broker, keys: Keys)
         await bus.follow(heard.append)
         await bus.pulses(lambda _, pulse: beats.append(pulse.worker))
         await bus.publish(OTHER, numbered(1))
-        await mine.send("reknit-svc.monitor.ping", b"purge", reply="$JS.API.STREAM.PURGE.REKNIT")
-        await mine.ask("reknit-svc.monitor.ping", b"plain", timeout=30)
+        await mine.publish("reknit-svc.monitor.ping", b"purge", reply="$JS.API.STREAM.PURGE.REKNIT")
+        await mine.request("reknit-svc.monitor.ping", b"plain", timeout=30)
         assert asked == [b"plain"]
 
         for name in ("another", "me"):
             pulse = WorkerPulse(worker=name, incarnation=1, generation=1, step=1, committed=1)
-            await mine.send(f"reknit.{JOB}.heartbeat.me", msgpack_codec.encode(pulse))
+            await mine.publish(f"reknit.{JOB}.heartbeat.me", msgpack_codec.encode(pulse))
         await until(lambda: "me" in beats)
         assert beats == ["me"]
 
         theirs, own, live = f"reknit.{OTHER}.job.scaled", f"reknit.{JOB}.node.left", f"live.reknit.{JOB}.job.stop"
-        await mine.send("$JS.API.STREAM.INFO.REKNIT", reply=theirs)
+        await mine.publish("$JS.API.STREAM.INFO.REKNIT", reply=theirs)
         await until(lambda: bus.unreadable[theirs])
         assert (await bus.last(OTHER, JobScaled)).event == numbered(1)
 
         headers = {"Nats-Subject": theirs, "Nats-Sequence": "99", "Nats-Last-Sequence": "0", "Reknit-Copy-Of": "x"}
-        await mine.ask(own, msgpack_codec.encode(numbered(666)), headers=headers, timeout=30)
-        await mine.listen(live, asked.append)
+        await mine.request(own, msgpack_codec.encode(numbered(666)), headers=headers, timeout=30)
+        await mine.subscribe(live, asked.append)
         config = {"name": "c", "ack_policy": "none", "filter_subject": own, "deliver_subject": live}
         await call(mine, f"CONSUMER.CREATE.REKNIT.c.{own}", {"stream_name": "REKNIT", "config": config}, timeout=30)
         await until(lambda: len(asked) == 2)
@@ -172,7 +172,7 @@ async def test_a_node_reads_its_log_as_a_service_does(broker: Broker, keys: Keys
         assert await mine.last(JOB, JobScaled) is None
         first = await mine.publish(JOB, numbered(1), id="a", expect_last=0)
         for _ in range(12):  # more than the broker sends without being told to go on
-            await bus._connection.ask(f"reknit.{JOB}.ring.broken", bytes(1 << 20), timeout=30)
+            await bus._connection.request(f"reknit.{JOB}.ring.broken", bytes(1 << 20), timeout=30)
         for job in (JOB, OTHER):
             for event in (numbered(2), WorkerLeaving(worker="w", incarnation=1), JobStopAsked()):
                 await bus.publish(job, event)

@@ -14,8 +14,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from reknit.bus.nats_connection.connection import Connection
-from reknit.bus.nats_connection.key_login import KeyLogin
+from reknit.bus.connection import Connection
+from reknit.bus.key_login import KeyLogin
 from reknit.config.child_process_env import Endpoint
 from reknit.launcher.broker.nats_server import binary
 from reknit.runtime.errors import ReknitError
@@ -152,7 +152,7 @@ class Cluster:
                     end.url, end.user, end.password, name="look", timeout=5.0, login=login
                 )
                 try:
-                    found: dict[str, Any] = json.loads((await connection.ask(subject, timeout=2.0)).data)
+                    found: dict[str, Any] = json.loads((await connection.request(subject, timeout=2.0)).data)
                     if "error" not in found and fits(found):
                         return found
                 finally:

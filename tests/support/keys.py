@@ -9,8 +9,8 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from reknit.bus.nats_connection.connection import Connection
-from reknit.bus.nats_connection.key_login import KeyLogin
+from reknit.bus.connection import Connection
+from reknit.bus.key_login import KeyLogin
 from reknit.config.child_process_env import Endpoint
 from reknit.config.discovery.address import split
 from reknit.security import authority

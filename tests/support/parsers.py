@@ -35,8 +35,8 @@ if __name__ == "__main__":
     import atheris
 
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
+    from reknit.bus import jetstream
     from reknit.bus.envelope import opened
-    from reknit.bus.nats_connection import stored_message
     from reknit.checkpoint import manifest, restore
     from reknit.checkpoint.formats import find_weight_files, state_dicts
     from reknit.checkpoint.tensor_layout import Index
@@ -116,11 +116,11 @@ EVENTS = [path.read_bytes() for path in sorted(Path(__file__).parents[1].glob("c
 
 def event(data: bytes) -> None:
     area = next((area for area in AREAS if f"{area}.".encode() in data[:24]), "heartbeat")
-    opened(stored_message.Stored(f"reknit.j.{area}.changed", 1, {}, data))
+    opened(jetstream.Stored(f"reknit.j.{area}.changed", 1, {}, data))
 
 
 def headers(data: bytes) -> None:
-    stored_message.live(SimpleNamespace(subject="live.a", headers=stored_message.header_lines(data), data=b""))
+    jetstream.live(SimpleNamespace(subject="live.a", headers=jetstream.header_lines(data), data=b""))
 
 
 add("event", event, *EVENTS, zlib.compress(EVENTS[0]))

@@ -8,10 +8,7 @@ if not sys.flags.safe_path and sys.path:
     # `-m` looks in the working directory first: a user's queue.py there is neither ours nor the forkserver's to load
     del sys.path[0]
 
-from reknit.runtime.unused_imports import left_out
-
-with left_out():
-    from .agent_main import main
+from .agent_main import main
 
 if __name__ == "__main__":
     main()

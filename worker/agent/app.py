@@ -14,7 +14,6 @@ from typing import Any
 
 import psutil
 
-from reknit.bus import timer_coalescing
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import AgentContext
 from reknit.config.discovery.address import split
@@ -257,7 +256,7 @@ class Agent:
     async def _tick(self, bus: Bus) -> None:
         count, contact = 0, Contact()
         while True:
-            await timer_coalescing.sleep_to_multiple(_TICK)
+            await asyncio.sleep(_TICK)
             count += 1
             looks = {w: look for w, r in self._running.items() if (look := procfs.look(r.hand.pid)) is not None}
             self._feed(Ticked(time.monotonic(), looks))

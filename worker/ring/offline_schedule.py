@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.checkpoint.interval import interval_for_overhead
+from reknit.checkpoint.policy import interval_for_overhead
 from reknit.config.child_process_env import RunContext
 
 

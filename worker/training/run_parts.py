@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from reknit.bus.bus_thread import BusThread
-from reknit.checkpoint import keep_best
+from reknit.checkpoint import policy
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointRestored, Member, WorkerLeaving, WorldChanged, heartbeats
 from reknit.runtime import log
@@ -206,10 +206,10 @@ class Parts:
         """See `Ring.evaluate`."""
         try:
             means = self.evaluations.evaluate(dataset, measure, micro_batch=micro_batch, name=name, collate=collate)
-            if keep_best.value_of(self.context.keep_best, name, means) is not None:
+            if policy.value_of(self.context.keep_best, name, means) is not None:
                 self.replica.measured(begun=self.stage == "before")
             elif self.context.keep_best:
-                wanted, gave = keep_best.metric_of(self.context.keep_best), ", ".join(sorted(means))
+                wanted, gave = policy.metric_of(self.context.keep_best), ", ".join(sorted(means))
                 script_misuse.tell(
                     "keep_best",
                     f"--keep-best: an evaluation gave {gave}, not {wanted}: without that no best one is kept",

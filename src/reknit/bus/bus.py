@@ -4,8 +4,8 @@ Used like this: `bus = await Bus.connect(endpoint, source="w1")`; `await bus.pub
 returns its sequence; `bus.post(job, event)` does it later, in order, whatever happens to the broker meanwhile;
 `await bus.follow(callback, job=job)` hears every event once, in order, the old ones first.
 
-How it holds together is told in docs/architecture.md, "The bus"; its parts: `connection`, `journal` (the stored
-stream), `envelope` (events in stored messages), `follow` (hearing), `outbox` (posting).
+docs/architecture.md describes the design. The main parts are `connection` (core NATS), `event_log` (the JetStream
+stream), `envelope` (event encoding), `follow` (subscribing to events) and `outbox` (publishing in the background).
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
 
+from .connection import Connection, RequestError
 from .envelope import Received, opened, sealed
 from .event_log import Journal, State
 from .follow import Follow, subjects
+from .jetstream import Stored
+from .key_login import KeyLogin
 from .lost_log import FILLER
-from .nats_connection.connection import Connection, NotAnswered
-from .nats_connection.key_login import KeyLogin
-from .nats_connection.server_advisories import News
-from .nats_connection.stored_message import Stored
 from .nats_micro import Micro
 from .outbox import Outbox
 from .request_reply import Answers, ask_once, request
+from .server_advisories import News
 
 __all__ = ["Bus", "Received"]
 
@@ -205,10 +205,10 @@ class Bus:
             return
         member = _member(pulse)
         try:
-            await self._connection.send(
+            await self._connection.publish(
                 heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")), msgpack_codec.encode(pulse)
             )
-        except NotAnswered as error:
+        except RequestError as error:
             _log.debug("heartbeat not sent", reason=str(error))
 
     # -------------------------------------------------------------------------------------------------- events in
@@ -299,13 +299,12 @@ class Bus:
                 return
             callback(of_job, pulse)
 
-        await self._connection.listen(heartbeat_subject(_job(job), member), on_message)
+        await self._connection.subscribe(heartbeat_subject(_job(job), member), on_message)
 
     async def disconnects(self, callback: Callable[[int, str], None]) -> bool:
         """Hear when a connection to the broker ends: the callback gets its client id and its name.
 
         Returns False if the endpoint has no system account, or it does not let us in: then this evidence is missing.
-        In a cluster the ends of brokers are watched too, and an election is called when the log's leader is gone.
         """
         return await self._news.disconnects(self.endpoint, self.source, callback)
 

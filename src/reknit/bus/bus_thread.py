@@ -23,7 +23,6 @@ from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
-from . import timer_coalescing
 from .bus import Bus, Received
 from .follow import Follow
 
@@ -82,8 +81,6 @@ class BusThread:
         """Call something again and again on the bus thread, first at once; returns what stops it.
 
         It must not block. If it raises, that is logged and it is called again. Calls that were missed are left out.
-        Later calls are at multiples of `seconds` by the machine's clock: the heartbeats of a node arrive together, and
-        a service wakes up once for all of them.
         """
         stopped = threading.Event()
 
@@ -93,7 +90,7 @@ class BusThread:
                     call()
                 except Exception as error:  # noqa: BLE001 - one failed heartbeat must not end all heartbeats
                     _log.error("repeated call failed", exc_info=error)
-                await timer_coalescing.sleep_to_multiple(seconds)
+                await asyncio.sleep(seconds)
 
         self._soon(lambda _bus: self._tasks.start(repeat()))
         return stopped.set

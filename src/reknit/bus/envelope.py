@@ -12,7 +12,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError
 
 from .event_log import MSG_ID
-from .nats_connection.stored_message import Stored, seconds_of
+from .jetstream import Stored, seconds_of
 from .outbox import Letter
 
 

@@ -20,21 +20,25 @@ from reknit.events.subjects import LIVE, STORED_SUBJECTS, STREAM
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 
-from .lost_log import MARK, Lost, ask_to_lift, first_after, lift
-from .nats_connection.broker_requirements import unmet
-from .nats_connection.connection import Connection, NotAnswered
-from .nats_connection.jetstream_api import (
+from .connection import Connection, RequestError
+from .jetstream import (
     EXPECT_LAST,
     IN_USE,
     NO_PEERS,
     NOT_FOUND,
     NOT_NOW,
     STALE,
+    TOO_MANY_CONSUMERS,
     Refused,
+    Stored,
     call,
+    header_lines,
+    seconds_of,
+    stream_info,
+    unmet,
     unpacked,
 )
-from .nats_connection.stored_message import Stored, header_lines, seconds_of
+from .lost_log import MARK, Lost, ask_to_lift, first_after, lift
 from .replay import Reads, confined, replay
 
 MSG_ID = "Nats-Msg-Id"
@@ -120,7 +124,7 @@ class Journal:
             return self._check(found)
         except BaseException as error:
             self._doubtful = True
-            if not self._served and isinstance(error, NotAnswered | Refused):
+            if not self._served and isinstance(error, RequestError | Refused):
                 why = unmet(self._connection, error, time.monotonic() - self._began)
                 if why is not None:
                     raise why from error
@@ -150,7 +154,7 @@ class Journal:
 
     async def _create(self) -> dict[str, Any]:
         if confined(self._connection):
-            raise NotAnswered("it has no log yet: a service makes one", "nobody")
+            raise RequestError("it has no log yet: a service makes one", "nobody")
         config = {
             "name": STREAM,
             "description": _DESCRIPTION,
@@ -251,8 +255,8 @@ class Journal:
                 unsure = False
             try:
                 left = max(deadline - time.monotonic(), 0.01)
-                answer = await self._connection.ask(subject, data, headers=headers, timeout=min(wait, left))
-            except NotAnswered as problem:
+                answer = await self._connection.request(subject, data, headers=headers, timeout=min(wait, left))
+            except RequestError as problem:
                 unsure = unsure or problem.why != "nobody"
                 wait = min(2 * wait, _LONGEST_WAIT)
                 if problem.why == "nobody":
@@ -359,11 +363,7 @@ class Journal:
 
     async def _info(self) -> dict[str, Any]:
         async with self.reads.one():
-            found = await self._call(f"STREAM.INFO.{STREAM}")
-        if self._connection.clustered and not found.get("cluster", {}).get("leader"):
-            # Then any replica answers, and one that lags would pass for a log that has lost events.
-            raise NotAnswered("the brokers have no leader of the log", "nobody")
-        return found
+            return await stream_info(self._connection, STREAM, timeout=_ANSWER)
 
     async def _call(self, verb: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         return await call(self._connection, verb, body, timeout=_ANSWER)
@@ -375,10 +375,10 @@ class Journal:
             await self._connection.wait_connected(deadline)
             try:
                 return await once()
-            except NotAnswered as error:
+            except RequestError as error:
                 problem = str(error)
             except Refused as refused:
-                if refused.status != NOT_NOW:
+                if refused.status != NOT_NOW and refused.code != TOO_MANY_CONSUMERS:
                     raise ReknitError(f"the broker at {self._connection.url} refused: {refused}") from refused
                 problem = f"it refused: {refused}"
             if time.monotonic() + pause > deadline:

@@ -28,11 +28,10 @@ from reknit.events.subjects import LIVE, ROOT, root_of
 from reknit.runtime import log
 from reknit.runtime.errors import ReknitError, Unauthorized
 
+from .connection import Connection, Listener, RequestError
 from .event_log import Journal
+from .jetstream import Stored, live
 from .lost_log import COPY_OF, FEW, FILLER
-from .nats_connection.connection import Connection, NotAnswered
-from .nats_connection.stored_message import Stored, live
-from .nats_connection.subscription import Listener
 
 _BUFFER = 20_000
 """Live messages kept while the journal is read; if there are more, they are read from the journal as well."""
@@ -89,7 +88,7 @@ class Follow:
         self._connection.on_back.append(self.read_again)
         try:
             for subject in self._filters:
-                listener = await self._connection.listen(f"{LIVE}.{subject}", self._on_live)
+                listener = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
                 listener.on_drop = self.read_again
                 self._listeners.append(listener)
             self._task = asyncio.create_task(self._run(), name="follow")
@@ -211,7 +210,7 @@ class Follow:
                 if said != str(error):
                     said = str(error)
                     _log.error("the log cannot be read any more", reason=said)
-            except NotAnswered as error:
+            except RequestError as error:
                 _log.debug("reading again", reason=str(error))
             except ReknitError as error:
                 if said != str(error):

@@ -13,9 +13,8 @@ from typing import Any, NamedTuple, NoReturn
 from reknit.events.subjects import DATA, LIVE, ROOT, STREAM, STRIDE, service_subject
 from reknit.runtime import log, msgpack_codec
 
-from .nats_connection.connection import Connection, NotAnswered
-from .nats_connection.jetstream_api import call, unpacked
-from .nats_connection.stored_message import Stored, live
+from .connection import Connection, RequestError
+from .jetstream import Stored, call, live, unpacked
 from .replay import replay
 
 MARK = "reknit-log"
@@ -40,9 +39,9 @@ class Lost(NamedTuple):
 
 
 async def ask_to_lift(connection: Connection, lost: Lost) -> NoReturn:
-    """Leave `lift` to a service; raises NotAnswered, so that the caller looks again."""
-    await connection.ask(service_subject("log", "lift"), msgpack_codec.encode(lost), timeout=_ANSWER)
-    raise NotAnswered("the log lacks events; a service was told", "nobody")
+    """Leave `lift` to a service; raises RequestError, so that the caller looks again."""
+    await connection.request(service_subject("log", "lift"), msgpack_codec.encode(lost), timeout=_ANSWER)
+    raise RequestError("the log lacks events; a service was told", "nobody")
 
 
 def first_after(newest: int) -> int:
@@ -53,7 +52,7 @@ def first_after(newest: int) -> int:
 async def lift(connection: Connection, found: dict[str, Any], newest: int, *, older: bool) -> dict[str, Any]:
     """Let the stream of which the broker says `found` go on above `newest`, which it had once; returns its new state.
 
-    `older`: it is the stream that it was, in an older state; what it has was heard. NotAnswered: to be tried again.
+    `older`: it is the stream that it was, in an older state; what it has was heard. RequestError: to be tried again.
     """
     config, state = found["config"], found["state"]
     _log.error("the broker came back without events that it had stored", has=state["last_seq"], had=newest)
@@ -66,9 +65,9 @@ async def lift(connection: Connection, found: dict[str, Any], newest: int, *, ol
     info = await _info(connection)
     while (missing := newest - int(info["state"]["last_seq"])) > 0:
         for _ in range(min(missing, _CROWD) - 1):
-            await connection.send(FILLER)
+            await connection.publish(FILLER)
         # stored in order: with the last one acknowledged none is on its way any more, to come after the purge
-        unpacked(await connection.ask(FILLER, b"", timeout=_ANSWER))
+        unpacked(await connection.request(FILLER, b"", timeout=_ANSWER))
         info = await _info(connection)
     await call(connection, f"STREAM.PURGE.{STREAM}", {"filter": FILLER}, timeout=_ANSWER)
     return info
@@ -82,7 +81,7 @@ async def _store_above(connection: Connection, first: int) -> None:
         if stored is not None and stored.seq < first:
             below[stored.seq] = stored
 
-    listener = await connection.listen(f"{LIVE}.>", lambda message: note(live(message)))
+    listener = await connection.subscribe(f"{LIVE}.>", lambda message: note(live(message)))
     try:
         await replay(connection, STREAM, [f"{ROOT}.*.>", f"{DATA}.*.>"], 1, note)
         await call(connection, f"STREAM.PURGE.{STREAM}", {"seq": first}, timeout=_ANSWER)
@@ -94,7 +93,7 @@ async def _store_above(connection: Connection, first: int) -> None:
         # an id of its own, for the broker remembers the first one, and the same for all who do this at the same time
         headers[COPY_OF] = str(stored.seq)
         headers["Nats-Msg-Id"] = f"{stored.subject}/{headers.get('ce-id', '')}/{first}"
-        unpacked(await connection.ask(stored.subject, stored.data, headers=headers, timeout=_ANSWER))
+        unpacked(await connection.request(stored.subject, stored.data, headers=headers, timeout=_ANSWER))
 
 
 async def _info(connection: Connection) -> dict[str, Any]:

@@ -24,9 +24,8 @@ from nats.aio.msg import Msg
 from reknit.runtime import log
 from reknit.runtime.errors import ReknitError
 
-from .nats_connection.connection import Connection
-from .nats_connection.pending_requests import wants_answer
-from .request_reply import Answers, Served
+from .connection import Connection
+from .request_reply import Answers, Served, wants_answer
 
 _SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")
 _log = log.get("registry")
@@ -98,7 +97,7 @@ class Micro:
         try:
             for verb, answer in answers.items():
                 for whom in ("", name, name + id_):
-                    await self._connection.listen(f"$SRV.{verb}{whom}", self._answering(answer))
+                    await self._connection.subscribe(f"$SRV.{verb}{whom}", self._answering(answer))
         except ReknitError as error:
             _log.warning("does not answer $SRV questions", reason=str(error))
 
@@ -111,7 +110,7 @@ class Micro:
 
     async def _send(self, reply: str, said: Any) -> None:
         try:
-            await self._connection.send(reply, json.dumps(said.to_dict()).encode())
+            await self._connection.publish(reply, json.dumps(said.to_dict()).encode())
         except ReknitError as error:
             _log.debug("answer not sent", reason=str(error))
 
@@ -127,9 +126,9 @@ class Micro:
                 return  # nobody is there (a status without data), or it is no answer of this protocol
 
         inbox = self._connection.new_inbox()
-        listener = await self._connection.listen(inbox, on_message)
+        listener = await self._connection.subscribe(inbox, on_message)
         try:
-            await self._connection.send(f"$SRV.{verb}", reply=inbox)
+            await self._connection.publish(f"$SRV.{verb}", reply=inbox)
             await asyncio.sleep(seconds)
         finally:
             await listener.stop()

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from reknit.runtime import log
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
+from .connection import Forbidden
 from .event_log import Journal
-from .nats_connection.connection import Forbidden
 
 CAPACITY = 100_000
 _PAUSE = 1.0

@@ -1,4 +1,4 @@
-"""Reading a stream from a sequence on to the newest, in order: from a consumer that the broker forgets."""
+"""Reads a stream in order, from a given sequence to the latest message, through a short-lived consumer."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ import functools
 import json
 import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any
 
 from nats.aio.msg import Msg
 
-from .nats_connection.connection import Connection, NotAnswered
-from .nats_connection.jetstream_api import API, call
-from .nats_connection.stored_message import Stored, number_of, place_of
+from .connection import Connection, RequestError
+from .jetstream import API, Stored, call, number_of, place_of, stream_info
 
 _ANSWER = 5.0
 _STALL = 5.0
+_ATTEMPTS = 30  # With three replicas, all of these miss the leader once in 200,000 reads. The caller then retries.
+_NEXT_ATTEMPT = 0.2  # Seconds without a reply before the next attempt to create a consumer starts.
+_BACKOFF = 1.2
 _BATCH = 500
 _BATCH_BYTES = 16 * 1024 * 1024  # more than one largest message, less than what makes the broker call us slow
 
@@ -36,13 +39,11 @@ async def replay(
     """Give `sink` every stored message that matches one of the filters, in order, from a sequence on to the newest.
 
     Raises:
-        NotAnswered: the connection broke or the broker stalled; what was given so far was in order and complete.
+        RequestError: the connection broke or the broker stalled; what was given so far was in order and complete.
         Refused: the broker lets nobody read just now, or us never.
     """
-    name = secrets.token_hex(11)
     start = {"deliver_policy": "by_start_sequence", "opt_start_seq": max(from_seq, 1)}
-    config = {
-        "name": name,
+    config: dict[str, Any] = {
         **({"deliver_policy": "last"} if only == "last" else start),
         "ack_policy": "none",
         "mem_storage": True,
@@ -50,30 +51,77 @@ async def replay(
         "headers_only": headers_only,
         "inactive_threshold": int(30e9),
     }
-    if connection.clustered:
-        # Made by the stream's leader alone, as for a mirror. Any other needs the cluster's leader, which puts it on a
-        # replica by chance: one that lags, or for minutes one that is dead. It must push, and cannot be deleted.
-        config |= {"direct": True, "inactive_threshold": int(_STALL * 1e9)}
-
-    async def create(suffix: str, **more: object) -> int:
-        body = {"stream_name": stream, "action": "create", "config": config | more}
-        made = await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_ANSWER)
-        return min(int(made["num_pending"]), 1) if only else int(made["num_pending"])
-
-    inbox = connection.new_inbox()
-    push = {"deliver_subject": inbox, "flow_control": True, "idle_heartbeat": int(_STALL * 1e9)}
     if confined(connection):
-        one, sink = _as_one(filters, sink)
-        if count := await create(f".{one}", filter_subject=one, **push):
-            await _pushed(connection, inbox, count, sink)
-    elif connection.clustered:
-        if count := await create("", filter_subjects=list(filters), **push):
-            await _pushed(connection, inbox, count, sink)
-    elif count := await create("", filter_subjects=list(filters)):
-        await _pull(connection, f"{stream}.{name}", count, sink)
-    if not connection.clustered:
-        # Not awaited on purpose: the broker forgets it by itself if this is lost.
-        await connection.send(f"{API}.CONSUMER.DELETE.{stream}.{name}", reply=connection.new_inbox())
+        config["filter_subject"], sink = _as_one(filters, sink)
+    else:
+        config["filter_subjects"] = list(filters)
+    # In a cluster, a pull request could be sent before the new consumer's subscription has reached our broker.
+    push = confined(connection) or connection.clustered
+
+    async def create(name: str) -> dict[str, Any]:
+        own = {**config, "name": name}
+        if push:
+            own |= {"deliver_subject": connection.new_inbox(), "flow_control": True}
+            own |= {"idle_heartbeat": int(_STALL * 1e9)}
+        suffix = f".{own['filter_subject']}" if "filter_subject" in own else ""
+        body = {"stream_name": stream, "action": "create", "config": own}
+        return await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_ANSWER)
+
+    consumer = await (_create_on_leader(connection, stream, create) if connection.clustered else create(_new_name()))
+    try:
+        count = min(int(consumer["num_pending"]), 1) if only else int(consumer["num_pending"])
+        if count and push:
+            await _pushed(connection, consumer["config"]["deliver_subject"], count, sink)
+        elif count:
+            await _pull(connection, f"{stream}.{consumer['name']}", count, sink)
+    finally:
+        await _delete(connection, stream, consumer["name"])
+
+
+async def _create_on_leader(
+    connection: Connection, stream: str, create: Callable[[str], Coroutine[Any, Any, dict[str, Any]]]
+) -> dict[str, Any]:
+    """Create consumers until the cluster places one on the stream's leader, and return that consumer's info.
+
+    The cluster places a consumer on a random replica, and the API has no option to choose one. A follower may lack
+    events that were already acknowledged, so its consumer is discarded. A dead broker is still chosen for some
+    minutes and never replies, so the next attempt starts without waiting for the previous one to time out.
+    """
+    leader = (await stream_info(connection, stream, timeout=_ANSWER))["cluster"]["leader"]
+    attempts: dict[asyncio.Task[dict[str, Any]], str] = {}
+    delay = _NEXT_ATTEMPT
+    try:
+        for _ in range(_ATTEMPTS):
+            name = _new_name()
+            attempts[asyncio.create_task(create(name))] = name
+            done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            if not done:
+                delay *= _BACKOFF
+            for attempt in done:
+                consumer = attempt.result()
+                del attempts[attempt]
+                if consumer["cluster"].get("leader") == leader:
+                    return consumer
+                await _delete(connection, stream, consumer["name"])
+        raise RequestError(f"the cluster placed no consumer on {leader}, the leader of the event log", "late")
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
+        for name in attempts.values():
+            await _delete(connection, stream, name)
+
+
+def _new_name() -> str:
+    """Return a consumer name that other clients cannot guess, because any client may delete a consumer by name."""
+    return secrets.token_hex(11)
+
+
+async def _delete(connection: Connection, stream: str, consumer: str) -> None:
+    """Delete a consumer without waiting for the reply. If the request is lost, the idle consumer expires."""
+    if connection.connected:
+        with contextlib.suppress(RequestError):
+            await connection.publish(f"{API}.CONSUMER.DELETE.{stream}.{consumer}", reply=connection.new_inbox())
 
 
 class Reads:
@@ -84,14 +132,14 @@ class Reads:
 
     @contextlib.asynccontextmanager
     async def one(self) -> AsyncIterator[None]:
-        """The block ends with NotAnswered when it is interrupted."""
+        """The block ends with RequestError when it is interrupted."""
         limit = asyncio.timeout(None)
         try:
             async with limit:
                 self._open.add(limit)
                 yield
         except TimeoutError:
-            raise NotAnswered("the log has another leader", "lost") from None
+            raise RequestError("the log has another leader", "lost") from None
         finally:
             self._open.discard(limit)
 
@@ -124,7 +172,7 @@ async def _pushed(connection: Connection, inbox: str, count: int, sink: Callable
     """
     queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # bounded by the flow control
     lost = functools.partial(queue.put_nowait, None)
-    listener = await connection.listen(inbox, queue.put_nowait, bounded=False)
+    listener = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
     connection.on_lost.append(lost)
     try:
         got = 0
@@ -132,15 +180,15 @@ async def _pushed(connection: Connection, inbox: str, count: int, sink: Callable
             async with asyncio.timeout(_STALL) if queue.empty() else contextlib.nullcontext():
                 message = await queue.get()
             if message is not None and message.reply.startswith("$JS.FC."):
-                await connection.send(message.reply)
+                await connection.publish(message.reply)
             elif message is None or message.subject == inbox or number_of(message.reply) != got + 1:
-                raise NotAnswered("reading the log broke off", "lost")
+                raise RequestError("reading the log broke off", "lost")
             else:
                 got += 1
                 seq, at = place_of(message.reply)
                 sink(Stored(message.subject, seq, message.headers or {}, message.data, time=at))
     except TimeoutError:
-        raise NotAnswered(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
+        raise RequestError(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
     finally:
         connection.on_lost.remove(lost)
         await listener.stop()
@@ -171,26 +219,26 @@ async def _pull(connection: Connection, consumer: str, count: int, sink: Callabl
         woken.set()
 
     connection.on_lost.append(on_lost)
-    listener = await connection.listen(f"{inbox}.*", on_message, bounded=False)
+    listener = await connection.subscribe(f"{inbox}.*", on_message, bounded=False)
     try:
         while count > 0:
             got, status, number = 0, "", number + 1
             batch = min(_BATCH, count)
             pull = json.dumps({"batch": batch, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
-            await connection.send(f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{number}")
+            await connection.publish(f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{number}")
             while got < batch and not status:
                 woken.clear()
                 if lost:
-                    raise NotAnswered("the connection broke while reading the log", "lost")
+                    raise RequestError("the connection broke while reading the log", "lost")
                 try:
                     async with asyncio.timeout(_STALL):
                         await woken.wait()
                 except TimeoutError:
-                    raise NotAnswered(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
+                    raise RequestError(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
             if got == 0:
                 if status.startswith("404"):
                     return  # less there than was counted: somebody removed messages by hand
-                raise NotAnswered(f"reading the log ended: {status}", "lost")
+                raise RequestError(f"reading the log ended: {status}", "lost")
             count -= got
     finally:
         connection.on_lost.remove(on_lost)

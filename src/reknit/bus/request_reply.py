@@ -14,8 +14,7 @@ from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
-from .nats_connection.connection import Connection, NotAnswered
-from .nats_connection.pending_requests import wants_answer
+from .connection import Connection, RequestError
 
 _FAILED = "reknit-error"  # header of an answer that is an error text
 _AGAIN = 0.05  # seconds between two questions to a service that is not there yet
@@ -62,7 +61,7 @@ class Answers:
                 data, headers = b"", {_FAILED: served.last_failure}
             served.seconds += time.monotonic() - began
             try:
-                await self._connection.send(message.reply, data, headers=headers)
+                await self._connection.publish(message.reply, data, headers=headers)
             except ReknitError as error:
                 _log.warning("answer not sent", service=service, verb=verb, reason=str(error))
 
@@ -70,14 +69,14 @@ class Answers:
             if wants_answer(message):
                 self.tasks.start(reply_to(message))
 
-        await self._connection.listen(service_subject(service, verb), on_message, queue=service)
+        await self._connection.subscribe(service_subject(service, verb), on_message, queue=service)
 
 
 async def ask_once(connection: Connection, service: str, verb: str, payload: bytes, timeout: float) -> bytes | None:
     """Ask a service that may not be there; see `Bus.ask`."""
     try:
-        answer = await connection.ask(service_subject(service, verb), payload, timeout=timeout)
-    except NotAnswered as problem:
+        answer = await connection.request(service_subject(service, verb), payload, timeout=timeout)
+    except RequestError as problem:
         if problem.why == "nobody":
             return None
         raise
@@ -92,8 +91,8 @@ async def request(connection: Connection, service: str, verb: str, payload: byte
         await connection.wait_connected(deadline)
         try:
             left = max(deadline - time.monotonic(), 0.01)
-            answer = await connection.ask(subject, payload, timeout=left)
-        except NotAnswered as problem:
+            answer = await connection.request(subject, payload, timeout=left)
+        except RequestError as problem:
             if problem.why == "late" or time.monotonic() + _AGAIN > deadline:
                 raise ControlPlaneUnreachable(
                     f"the service {service!r} does not answer at {connection.url}: {problem}",
@@ -105,3 +104,8 @@ async def request(connection: Connection, service: str, verb: str, payload: byte
         if failed:
             raise ControlPlaneUnreachable(f"the service {service!r} failed to answer {verb!r}: {failed}")
         return bytes(answer.data)
+
+
+def wants_answer(message: Msg) -> bool:
+    """True if it names an inbox. Any other subject could be one that we may publish to, and the asker may not."""
+    return message.reply.startswith("_INBOX.")

@@ -23,7 +23,6 @@ from typing import Any
 
 from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
-from reknit.runtime.unused_imports import bring_back
 
 from .storage_interface import Folder, is_address
 
@@ -60,11 +59,11 @@ class ObjectPath:
         """Open an address; nothing is asked of the store yet."""
         import fsspec  # noqa: PLC0415 - only who has such an address waits for it
 
-        bring_back()
         address = address.rstrip("/")
         scheme = address.partition("://")[0]
+        options = _OPTIONS.get(scheme.removesuffix("a"), {})
         try:
-            files = fsspec.filesystem(scheme, use_listings_cache=False, **_OPTIONS.get(scheme.removesuffix("a"), {}))
+            files, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
         except ImportError as error:
             extra = _EXTRAS.get(scheme)
             hint = f"pip install 'reknit[{extra}]'" if extra else f"install what fsspec needs for it: {error}"
@@ -74,7 +73,7 @@ class ObjectPath:
         except ValueError as error:
             raise UsageError(f"{address}: {error}", hint="give a folder, s3://… or gs://…") from error
         files.retries = 1  # tried again here: tries within tries would hide for minutes that a store is away
-        return cls(address, files, str(files._strip_protocol(address)), patience)  # noqa: SLF001 - fsspec's own users do
+        return cls(address, files, path, patience)
 
     def __str__(self) -> str:
         """The address."""

@@ -39,13 +39,10 @@ def main() -> None:
     default = signal.getsignal(signal.SIGINT)
     if default is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupted)
-    from reknit.runtime.unused_imports import left_out
-
     try:
-        with left_out():
-            from .app import main as whole
+        from .app import main as whole
 
-            whole()
+        whole()
     except KeyboardInterrupt:
         sys.stderr.write("reknit: interrupted\n")
         raise SystemExit(128 + signal.SIGINT) from None

@@ -26,7 +26,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_every_seconds: float = 0.0
     checkpoint_overhead: float = 0.0  # part of the training's time that checkpoints may cost; 0: not asked for
     checkpoint_keep: int = 3
-    keep_best: str = ""  # a metric whose best checkpoint is kept too, as `checkpoint.keep_best` reads it
+    keep_best: str = ""  # a metric whose best checkpoint is kept too, as `checkpoint.policy` reads it
     mode: Mode = "ring"  # The mode at submission. If it is undecided, `job.mode` follows.
     max_restarts: int = 100  # job-wide budget of worker restarts after failures
     stop_on_repeat: bool = True  # Restart mode: fail the run when two attempts in a row fail in the same way.

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from reknit.bus import timer_coalescing
 from reknit.bus.bus import Bus
 from reknit.config import child_process_env
 from reknit.config.child_process_env import Endpoint
@@ -225,7 +224,7 @@ class Plane:
         tended = asked
         pause = 0.1
         while True:
-            await timer_coalescing.sleep_to_multiple(0.25)
+            await asyncio.sleep(0.25)
             if self._keeper.stopping():
                 return
             try:

@@ -22,7 +22,7 @@ from reknit.config.discovery.read_hosts import Source, source_of
 from reknit.config.home import Home, JobFolder, read_secret, secret_check
 from reknit.config.settings import NodeSettings, Settings
 from reknit.events import JobSubmitted
-from reknit.run.platform_run_id import identity
+from reknit.run.lifecycle import identity
 from reknit.runtime.errors import Unauthorized, UsageError
 from reknit.security.key_file import Key, key_path, read_key
 

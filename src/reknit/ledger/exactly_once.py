@@ -37,7 +37,6 @@ from reknit.events import (
 from reknit.runtime.errors import UsageError
 from reknit.sampling.permutation import permute
 from reknit.sampling.sample_order import Course, course_of
-from reknit.sampling.unknown_number_of_epochs import is_open
 
 from .committed_steps import Line, Span
 from .report import EpochProof, Proof
@@ -212,7 +211,7 @@ def prove(line: Line | None, most_counted: int = MOST_COUNTED) -> Proof:
         outcome=line.finished.outcome if line.finished else "",
         epochs=epochs,
         steps=sum(span.end - span.first for span in line.spans),
-        steps_in_all=course.steps if course and not (course.endless or is_open(course.epochs)) else 0,
+        steps_in_all=course.steps if course and not course.open_ended else 0,
         samples=sum(e.samples for e in epochs),
         rollbacks=line.rollbacks,
         lost_steps=line.lost_steps,
@@ -320,7 +319,7 @@ def _ended(line: Line, course: Course) -> tuple[list[str], str]:
     if count >= course.steps:
         return [], ""
     finished = line.finished
-    if course.endless or is_open(course.epochs):  # it ends where its data do, or its script
+    if course.open_ended:  # it ends where its data do, or its script
         lost = finished is not None and finished.outcome == "completed" and count < finished.step
         return ["the run completed, but there is no record of its last steps"] if lost else [], ""
     rest = f"steps {count}..{course.steps - 1}"

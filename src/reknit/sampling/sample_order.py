@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 ENDLESS = 1 << 40
 """Steps of an epoch of which nobody knows how many it has: a stream's."""
+UNBOUNDED_EPOCHS = 1_000_000
+"""A run with at least this many epochs is treated as one that trains until its script stops it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,6 +65,11 @@ class Course:
     def endless(self) -> bool:
         """True if nobody knows how many steps there are."""
         return self.steps_an_epoch >= ENDLESS
+
+    @property
+    def open_ended(self) -> bool:
+        """Whether the run ends when its stream or its script does, rather than at a known step."""
+        return self.endless or self.epochs >= UNBOUNDED_EPOCHS
 
     @property
     def batch(self) -> int:

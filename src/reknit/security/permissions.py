@@ -42,8 +42,7 @@ _EVENTS = {
 def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     """Return the subjects that a role may publish to, and those that it may subscribe to; services have all jobs."""
     if role == "system":
-        elections = ["$SYS.REQ.SERVER.*.ROUTEZ", "$SYS.REQ.SERVER.*.RAFTZ", "$NRG.V.*"]
-        return [_INBOX, "$SYS.REQ.SERVER.PING", *elections], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
+        return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
     hear = [_INBOX, f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"]
     say = [_INBOX, f"{_API}.STREAM.INFO.{STREAM}", f"{_API}.CONSUMER.DELETE.{STREAM}.*"]  # names cannot be guessed
     say += ["$JS.FC.>"]  # flow control of a push consumer

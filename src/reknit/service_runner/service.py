@@ -28,7 +28,6 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
-from reknit.bus import timer_coalescing
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.events import AnyPulse, JobFinished, JobSubmitted
@@ -127,7 +126,7 @@ def answers_as(name: str) -> str:
 def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
     """Run a service as the whole process: what ends it is one sentence on stderr and an exit code, no traceback."""
     try:
-        timer_coalescing.run(service)
+        asyncio.run(service)
     except ReknitError as error:
         sys.stderr.write(f"{name}: {error}" + (f" ({error.hint})" if error.hint else "") + "\n")
         sys.exit(error.exit_code)
@@ -240,7 +239,7 @@ class Runner(Generic[S]):
             for name, job in list(self._jobs.items()):
                 if not job.ended or now - job.ended < _TICKS_AFTER_END:
                     self._tell(self._now(name, Tick()))
-            await timer_coalescing.sleep_to_multiple(seconds)
+            await asyncio.sleep(seconds)
 
     async def _measure_on(self) -> None:
         while True:

@@ -33,7 +33,6 @@ from reknit.events import (
 from reknit.leases.job_leases import Leases
 from reknit.run import lifecycle
 from reknit.runtime.wording import some
-from reknit.sampling import unknown_number_of_epochs
 from reknit.sampling.sample_order import known_course
 
 GONE = frozenset({"finished", "lost", "dead"})  # states of workers that take no part any more
@@ -182,7 +181,7 @@ class Status:
     def steps(self) -> int:
         """Steps of the whole run, 0 if not known yet, or known to the script alone."""
         course = known_course(self.terms)
-        return course.steps if course and not (course.endless or unknown_number_of_epochs.is_open(course.epochs)) else 0
+        return course.steps if course and not course.open_ended else 0
 
     @property
     def steps_an_epoch(self) -> int:

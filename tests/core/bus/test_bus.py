@@ -163,8 +163,8 @@ async def test_unreadable_bytes_do_not_stop_a_follower(endpoint: Endpoint, capsy
         alien = msgpack_codec.encode(world(1))
         bad = [b"", b"\xc1", b"\x93\x01\x02", b"\xff" * 100, msgpack_codec.pack({"kind": "job.unheard-of"}), alien]
         for data in bad:
-            await bus._connection.ask("reknit.j.job.scaled", data)
-        await bus._connection.ask("reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1)))
+            await bus._connection.request("reknit.j.job.scaled", data)
+        await bus._connection.request("reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1)))
         await bus.publish("j", numbered(1))
         await until(lambda: heard, "the good one")
         assert numbers(heard) == [1]
@@ -195,7 +195,7 @@ async def test_heartbeats(endpoint: Endpoint) -> None:
         await other.pulses(lambda job, pulse: only.append((job, pulse)), job="k")
         worker = WorkerPulse(worker="w1", incarnation=1, generation=2, step=3, committed=3, loss=float("nan"))
         node = NodePulse(node="n1", workers={"w1": "S"})
-        await bus._connection.send("reknit.j.heartbeat.w1", b"junk")
+        await bus._connection.publish("reknit.j.heartbeat.w1", b"junk")
         await bus.beat("j", worker)
         await bus.beat("k", node)
         await until(lambda: len(heard) == 2 and only, "both")
@@ -354,12 +354,12 @@ async def test_an_unreadable_message_on_the_world_log_blocks_nothing(endpoint: E
     async with joined(endpoint) as bus:
         first = await bus.publish("j", world(1), expect_last=0)
         for _ in range(3):
-            await bus._connection.ask("reknit.j.world.changed", b"\xc1\xff\x00junk")
+            await bus._connection.request("reknit.j.world.changed", b"\xc1\xff\x00junk")
         second = await bus.publish("j", world(2), expect_last=first)
         assert second == first + 4
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
-        await bus._connection.ask("reknit.j.world.changed", b"\xc1")
+        await bus._connection.request("reknit.j.world.changed", b"\xc1")
         with pytest.raises(StaleWorld):  # somebody's world lies between: that one wins, whatever came after it
             await bus.publish("j", world(2), expect_last=first)
         await bus.publish("j", world(3), expect_last=second)

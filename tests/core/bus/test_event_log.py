@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 import pytest
 from nats.aio.msg import Msg
 
+from reknit.bus.connection import Connection, RequestError
 from reknit.bus.event_log import MSG_ID, Journal
-from reknit.bus.nats_connection.connection import Connection, NotAnswered
-from reknit.bus.nats_connection.stored_message import Stored, live
+from reknit.bus.jetstream import Stored, live
 from reknit.config.child_process_env import Endpoint
 from reknit.events import EvaluationFinished
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld
@@ -110,7 +110,7 @@ async def test_resend_after_the_broker_forgot_the_id_is_stored_once(endpoint: En
         await stored(direct)
         await direct.append(WORLD, b"y", {MSG_ID: "b"}, deadline=soon())
         await asyncio.sleep(2 * window)
-        again = await direct._connection.ask(WORLD, b"y", headers={MSG_ID: "b"})
+        again = await direct._connection.request(WORLD, b"y", headers={MSG_ID: "b"})
         assert json.loads(again.data)["seq"] == 3  # the broker has indeed forgotten
         proxy.deaf = False
         proxy.cut()
@@ -142,10 +142,10 @@ async def test_twenty_that_make_the_stream_at_once(endpoint: Endpoint) -> None:
 async def test_a_stream_of_an_older_version_takes_the_areas_that_are_new(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         await bus.publish("job", numbered(1))
-        found = json.loads((await bus._connection.ask("$JS.API.STREAM.INFO.REKNIT")).data)["config"]
+        found = json.loads((await bus._connection.request("$JS.API.STREAM.INFO.REKNIT")).data)["config"]
         older = [s for s in found["subjects"] if ".evaluation." not in s]
         assert len(older) == len(found["subjects"]) - 1
-        await bus._connection.ask("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, "subjects": older}).encode())
+        await bus._connection.request("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, "subjects": older}).encode())
     async with joined(endpoint) as bus:
         event = EvaluationFinished(run="r", evaluation="e", step=1, worker="w")
         await bus.publish("job", event)
@@ -157,7 +157,7 @@ async def test_a_stream_made_by_hand_that_cannot_serve_is_named(broker: Broker) 
     connection = await Connection.open(end.url, end.user, end.password, name="t", timeout=10)
     try:
         config = {"name": "REKNIT", "subjects": ["reknit.*.world.>"], "storage": "file", "retention": "limits"}
-        await connection.ask("$JS.API.STREAM.CREATE.REKNIT", json.dumps(config).encode())
+        await connection.request("$JS.API.STREAM.CREATE.REKNIT", json.dumps(config).encode())
         with pytest.raises(ReknitError, match=r"exists, but does not store .*reknit\.\*\.checkpoint\.>"):
             await Journal(connection).ensure(soon())
     finally:
@@ -168,13 +168,13 @@ async def test_a_full_store_is_said_and_recovers_by_itself(broker: Broker) -> No
     """No space: refused until the deadline, then said in words; posts wait until there is space again."""
     async with joined(broker.endpoint) as bus:
         config = {"name": "REKNIT", "max_bytes": 100, "discard": "new"}
-        found = json.loads((await bus._connection.ask("$JS.API.STREAM.INFO.REKNIT")).data)["config"]
-        await bus._connection.ask("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, **config}).encode())
+        found = json.loads((await bus._connection.request("$JS.API.STREAM.INFO.REKNIT")).data)["config"]
+        await bus._connection.request("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, **config}).encode())
         with pytest.raises(ControlPlaneUnreachable, match="maximum bytes exceeded"):
             await bus.publish("j", numbered(1), deadline=0.3)
         # Space is back: what waits in the outbox goes on by itself.
         bus.post("j", numbered(2))
-        await bus._connection.ask("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, "max_bytes": -1}).encode())
+        await bus._connection.request("$JS.API.STREAM.UPDATE.REKNIT", json.dumps({**found, "max_bytes": -1}).encode())
         assert await bus.flush(20.0)
 
 
@@ -186,10 +186,10 @@ async def test_reading_is_cut_off_by_a_lost_connection_at_once(endpoint: Endpoin
             proxy.cut()
 
         for _ in range(700):
-            await direct._connection.send("reknit.j.job.scaled", b"x" * 1000)
+            await direct._connection.publish("reknit.j.job.scaled", b"x" * 1000)
         while (await direct.ensure(soon())).last < 700:  # noqa: ASYNC110 - it stores them in another process
             await asyncio.sleep(0.01)
-        with pytest.raises(NotAnswered):
+        with pytest.raises(RequestError):
             await asyncio.wait_for(lossy.replay(["reknit.>"], 1, cut), 20.0)
 
 
@@ -220,7 +220,7 @@ async def test_reading_leaves_no_consumer(endpoint: Endpoint) -> None:
 async def test_live_messages_tell_the_sequence_before_on_their_own_subject(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, journals(endpoint, proxy) as (direct, _):
         heard: list[Msg] = []
-        await direct._connection.listen("live.>", heard.append)
+        await direct._connection.subscribe("live.>", heard.append)
         for n, subject in enumerate((WORLD, "reknit.j.job.scaled", WORLD)):
             await direct.append(subject, b"x", {MSG_ID: str(n)}, deadline=soon())
         with pytest.raises(StaleWorld):
@@ -229,6 +229,6 @@ async def test_live_messages_tell_the_sequence_before_on_their_own_subject(endpo
         await until(lambda: len(heard) == 4, "four messages")
         told = [live(message) for message in heard]
         assert [(t.seq, t.previous) for t in told if t] == [(1, 0), (2, 0), (3, 1), (4, 3)]
-        await direct._connection.send("live.reknit.j.world.changed", b"forged")
+        await direct._connection.publish("live.reknit.j.world.changed", b"forged")
         await until(lambda: len(heard) == 5, "the fifth")
         assert live(heard[4]) is None

@@ -15,9 +15,9 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 
+from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
 from reknit.bus.bus import Bus, Received
-from reknit.bus.nats_connection import subscription as listener_module
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, RingBroken, WorkerStarted, WorldChanged
 from reknit.runtime import msgpack_codec
@@ -37,7 +37,7 @@ async def fill(bus: Bus, count: int, job: str = "j") -> None:
     """Store many events fast: not one by one."""
     before = (await bus._journal.ensure(time.monotonic() + 10)).last
     for n in range(count):
-        await bus._connection.send(f"reknit.{job}.job.scaled", msgpack_codec.encode(numbered(n)))
+        await bus._connection.publish(f"reknit.{job}.job.scaled", msgpack_codec.encode(numbered(n)))
     while (await bus._journal.ensure(time.monotonic() + 10)).last < before + count:  # noqa: ASYNC110
         await asyncio.sleep(0.02)
 
@@ -158,7 +158,7 @@ async def test_a_flood_that_overflows_the_buffers_is_read_from_the_log(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also the last of them, on which no later message tells that it was dropped."""
-    monkeypatch.setattr(listener_module, "PENDING_MESSAGES", 3)
+    monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 3)
     monkeypatch.setattr(follow_module, "_BUFFER", 5)
     async with joined(endpoint) as bus, joined(endpoint) as other:
         heard: list[Received] = []

@@ -11,11 +11,10 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit.bus import follow as follow_module
+from reknit.bus.connection import Connection, Listener, RequestError
 from reknit.bus.event_log import Journal
 from reknit.bus.follow import Follow
-from reknit.bus.nats_connection.connection import Connection, NotAnswered
-from reknit.bus.nats_connection.stored_message import Stored
-from reknit.bus.nats_connection.subscription import Listener
+from reknit.bus.jetstream import Stored
 from support.buses import until
 
 
@@ -112,7 +111,7 @@ class Town:
 
     # what a follower uses of a connection and of a journal
 
-    async def listen(self, subject: str, callback: Callable[[Msg], None]) -> Listener:
+    async def subscribe(self, subject: str, callback: Callable[[Msg], None]) -> Listener:
         self.lines.append(Line(subject.removeprefix("live."), callback))
         return cast("Listener", self.lines[-1])
 
@@ -126,7 +125,7 @@ class Town:
             if stored.seq >= from_seq and any(fits(one, stored.subject) for one in filters):
                 await asyncio.sleep(0)
                 if not self.up.is_set():
-                    raise NotAnswered("away", "lost")
+                    raise RequestError("away", "lost")
                 sink(stored)
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from reknit.bus.bus import Received
 from reknit.bus.follow import Follow
+from reknit.bus.jetstream import Stored
 from reknit.bus.lost_log import FILLER
-from reknit.bus.nats_connection.stored_message import Stored
 from support.buses import Broker, joined, numbered, numbers, until
 
 

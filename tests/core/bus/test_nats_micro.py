@@ -65,10 +65,10 @@ async def test_services_answer_as_nats_asks(endpoint: Endpoint) -> None:
         with pytest.raises(Exception, match="no such thing"):
             await other.request("probe", "echo", b"bad")
         connection = other._connection
-        info = ServiceInfo.from_dict(json.loads((await connection.ask("$SRV.INFO.reknit-probe")).data))
+        info = ServiceInfo.from_dict(json.loads((await connection.request("$SRV.INFO.reknit-probe")).data))
         assert info.description == "answers"
         assert [e.subject for e in info.endpoints] == ["reknit-svc.probe.echo"]
-        answered = await connection.ask(f"$SRV.STATS.reknit-probe.{ping.id}")
+        answered = await connection.request(f"$SRV.STATS.reknit-probe.{ping.id}")
         stats = ServiceStats.from_dict(json.loads(answered.data))
         (echo,) = stats.endpoints
         assert (echo.num_requests, echo.num_errors) == (2, 1)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from reknit.bus.bus import Bus
-from reknit.bus.nats_connection.connection import Connection
+from reknit.bus.connection import Connection
 from reknit.launcher.broker.broker_files import BrokerStore, Credentials
 from reknit.launcher.find_or_start_broker import given
 from reknit.runtime.errors import UsageError

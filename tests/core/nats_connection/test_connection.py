@@ -14,11 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from reknit.bus import connection as connection_module
 from reknit.bus.bus import Bus
-from reknit.bus.nats_connection import connection as connection_module
-from reknit.bus.nats_connection import subscription as listener_module
-from reknit.bus.nats_connection.connection import Connection, Forbidden, NotAnswered
-from reknit.bus.nats_connection.servers import shown
+from reknit.bus.connection import Connection, Forbidden, RequestError, shown
 from reknit.config.child_process_env import Endpoint
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
@@ -114,23 +112,23 @@ async def test_a_list_of_addresses_of_which_one_works(broker: Broker) -> None:
 
 async def test_a_question_in_flight_fails_when_the_server_dies_not_at_its_timeout(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
-        await connection.listen("silent", lambda _message: None)
-        asking = asyncio.create_task(connection.ask("silent", timeout=300.0))
+        await connection.subscribe("silent", lambda _message: None)
+        asking = asyncio.create_task(connection.request("silent", timeout=300.0))
         await connection.round_trip(5.0)
         broker.kill()
-        with pytest.raises(NotAnswered) as raised:
+        with pytest.raises(RequestError) as raised:
             await asyncio.wait_for(asking, 30.0)
         assert raised.value.why == "lost"
 
 
 async def test_nobody_listening_is_known_at_once(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
-        with pytest.raises(NotAnswered) as raised:
-            await connection.ask("nobody.here", timeout=300.0)
+        with pytest.raises(RequestError) as raised:
+            await connection.request("nobody.here", timeout=300.0)
         assert raised.value.why == "nobody"
-        await connection.listen("silent", lambda _message: None)
-        with pytest.raises(NotAnswered) as raised:
-            await connection.ask("silent", timeout=0.05)
+        await connection.subscribe("silent", lambda _message: None)
+        with pytest.raises(RequestError) as raised:
+            await connection.request("silent", timeout=0.05)
         assert raised.value.why == "late"
 
 
@@ -205,14 +203,14 @@ async def test_a_handshake_that_is_cut_off_is_no_connection(broker: Broker) -> N
 async def test_messages_dropped_by_a_slow_listener_are_counted_and_told(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener_module, "PENDING_MESSAGES", 5)
+    monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 5)
     async with opened(broker.endpoint) as connection:
         told: list[int] = []
         heard: list[bytes] = []
-        listener = await connection.listen("flood", lambda message: heard.append(message.data))
+        listener = await connection.subscribe("flood", lambda message: heard.append(message.data))
         listener.on_drop = lambda: told.append(1)
         for n in range(200):
-            await connection.send("flood", b"%d" % n)
+            await connection.publish("flood", b"%d" % n)
         await connection.round_trip(10.0)
         await until(lambda: len(heard) + connection.dropped["flood"] == 200, "all")
         assert connection.dropped["flood"] == len(told) > 0
@@ -226,9 +224,9 @@ async def test_a_listener_that_raises_hears_the_next_message(broker: Broker) -> 
             heard.append(message.data)  # type: ignore[attr-defined]
             raise asyncio.CancelledError if len(heard) == 1 else ValueError("no")
 
-        await connection.listen("x", fail_once)
+        await connection.subscribe("x", fail_once)
         for _ in range(3):
-            await connection.send("x", b"m")
+            await connection.publish("x", b"m")
         await until(lambda: len(heard) == 3, "all three")
 
 

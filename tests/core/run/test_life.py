@@ -8,8 +8,7 @@ import msgspec
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
-from reknit.run.lifecycle import Begin, Comer, Join, Late, come, first_difference, life_of
-from reknit.run.platform_run_id import identity
+from reknit.run.lifecycle import Begin, Comer, Join, Late, come, first_difference, identity, life_of
 from reknit.runtime.errors import Unauthorized, UsageError
 
 

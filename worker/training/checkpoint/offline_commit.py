@@ -24,7 +24,7 @@ from reknit.checkpoint.manifest import (
 )
 from reknit.checkpoint.newest import candidates
 from reknit.checkpoint.object_store import folder_at
-from reknit.checkpoint.retention import expendable
+from reknit.checkpoint.policy import expendable
 from reknit.checkpoint.storage_interface import Folder, is_address
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log

@@ -11,8 +11,7 @@ import contextlib
 import importlib.metadata
 import json
 import os
-import random
-import sys
+import secrets
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -29,6 +28,7 @@ from opentelemetry.util.types import Attributes
 from reknit.runtime import log
 
 from . import environment
+from ._compat import isolate_exporter_randomness
 from .resource import resource_of
 
 _log = log.get("telemetry")
@@ -52,7 +52,7 @@ def provider(service: str, instance: str, ours: Mapping[str, str], *, directory:
         made.add_span_processor(
             BatchSpanProcessor(exporter, schedule_delay_millis=delay, export_timeout_millis=patience)
         )
-    _leave_random_alone()
+    isolate_exporter_randomness()
     return made
 
 
@@ -78,19 +78,12 @@ def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
     return made
 
 
-def _leave_random_alone() -> None:
-    """Give OpenTelemetry's modules random numbers of their own.
-
-    They take ids, and pauses between two tries, from Python's `random`. That is the script's: seeded alike in all
-    workers it gives them the same ids, and a draw in the middle of a slot changes what the script computes.
-    """
-    for name, module in list(sys.modules.items()):
-        if name.startswith("opentelemetry.") and getattr(module, "random", None) is random:
-            module.random = random.SystemRandom()  # type: ignore[attr-defined]
-
-
 class TraceIds(RandomIdGenerator):
-    """Random ids, but for a root that has a name: then they follow from that."""
+    """Generates random IDs, except for a named root span, whose IDs are derived from its name.
+
+    The SDK's generator uses Python's global generator. Workers seed that identically, so their IDs would collide, and
+    drawing from it would change what the script computes.
+    """
 
     def __init__(self) -> None:
         self._wanted = threading.local()
@@ -108,12 +101,12 @@ class TraceIds(RandomIdGenerator):
     def generate_trace_id(self) -> int:
         """Return the wanted one, or a random one."""
         wanted, self._wanted.trace = getattr(self._wanted, "trace", 0), 0
-        return wanted or super().generate_trace_id()
+        return wanted or 1 + secrets.randbelow(2**128 - 1)
 
     def generate_span_id(self) -> int:
         """Return the wanted one, or a random one."""
         wanted, self._wanted.span = getattr(self._wanted, "span", 0), 0
-        return wanted or super().generate_span_id()
+        return wanted or 1 + secrets.randbelow(2**64 - 1)
 
 
 class _RecordAll(Sampler):

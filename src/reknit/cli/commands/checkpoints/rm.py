@@ -9,7 +9,7 @@ import typer
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.find_by_name import look
 from reknit.checkpoint.manifest import list_manifests, parse_directory
-from reknit.checkpoint.retention import last_of
+from reknit.checkpoint.policy import last_of
 from reknit.cli.app import verb
 from reknit.launcher import output
 from reknit.runtime.errors import UsageError

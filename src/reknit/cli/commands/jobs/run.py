@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -10,7 +11,6 @@ from typing import Annotated
 
 import typer
 
-from reknit.bus import timer_coalescing
 from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.config import socket_folder
@@ -76,7 +76,7 @@ def run(
         try:
             order = order_of(settings, flags, found, folder, secret=secret, key=key, meeting=meeting)
             launch = Launch(order, folder, at, screen)
-            return timer_coalescing.run(launch.run())
+            return asyncio.run(launch.run())
         finally:
             screen.close()
             # If no run started, `reknit status` must not find a job. Another node may share the directory, though.

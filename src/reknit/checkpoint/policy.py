@@ -1,21 +1,50 @@
-"""Which checkpoints are kept and which may go. Pure: it sees manifests only, and names only manifests.
+"""The checkpoint policy: how often a run saves, and which checkpoints it keeps. All functions are pure.
 
-A checkpoint goes when it belongs to the line of the present run and nothing keeps it: it is not among the newest n of
-that line, not the best of it by what is measured, not pinned. One whose weights are NaN or Inf takes no place of a
-sound one: of those only the newest stays, and only while it is the newest of all.
+Retention keeps the latest n checkpoints, the best one by `--keep-best`, and pinned ones. A checkpoint with NaN or Inf
+weights does not count toward n, and is kept only while it is the latest of all.
 
-The line is the run itself and the checkpoints it descends from: a fresh run under an old name never deletes what the
-run before it saved, and no foreign directory takes one of the n places.
+Retention considers only the current run's lineage: the run and the checkpoints that it descends from. A new run under
+an old job name therefore never deletes what an earlier run saved.
+
+The *goal* of `--keep-best` has the form `min:val_loss` or `max:accuracy`. It names a metric of `ring.evaluate`,
+optionally prefixed with the name of the evaluation: `val_loss` is the metric `loss` of the evaluation `val`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 
-from .keep_best import best
 from .lineage import lines
 from .manifest import Listed, Manifest
 from .storage_interface import Folder
+
+SHORTEST = 10.0
+"""The minimum number of seconds between two checkpoints whose interval is derived from their cost."""
+
+
+def interval_for_overhead(cost: float, share: float) -> float:
+    """Return the interval at which checkpoints of ``cost`` seconds take ``share`` of the time, or 0 if unset."""
+    return max(SHORTEST, round(cost / share, 1)) if share > 0 else 0.0
+
+
+def metric_of(goal: str) -> str:
+    """Return the name in a goal."""
+    return goal.partition(":")[2]
+
+
+def value_of(goal: str, evaluation: str, means: Mapping[str, float]) -> float | None:
+    """Return what an evaluation of this name says of the goal, None if nothing that can be compared."""
+    wanted = metric_of(goal)
+    found = next((v for k, v in means.items() if wanted in (k, f"{evaluation}_{k}", f"{evaluation}/{k}")), math.nan)
+    return found if wanted and math.isfinite(found) else None
+
+
+def best(goal: str, manifests: Iterable[Manifest]) -> str:
+    """Return the id of the best one, the earliest of equals; empty if it was measured of none."""
+    metric, sign = metric_of(goal), -1 if goal.startswith("max:") else 1
+    known = [(sign * m.measured[metric], m.number, m.checkpoint) for m in manifests if metric in m.measured]
+    return min(known)[2] if known else ""
 
 
 def expendable(

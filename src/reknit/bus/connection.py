@@ -1,15 +1,13 @@
-"""One NATS connection, with what the client library leaves open closed once and for all.
+"""A NATS connection that reconnects indefinitely and reports failures promptly.
 
-Used like this: `connection = await Connection.open(url, user, password, name=…, timeout=…)`, then `ask` (one question,
-one answer), `send`, `listen`. It comes back by itself whenever the broker does, for ever. What it adds to the client
-library:
+Open it with `Connection.open`, then use `request`, `publish` and `subscribe`. It adds the following to nats-py:
 
-* a question in flight fails at once when the connection breaks, and when the broker forbids its subject (the library
-  lets both wait for the whole timeout);
-* `listen` raises when the broker forbids the subject (the library only tells an error callback);
-* the first connect is bounded and says what was wrong; refused credentials are final;
-* the library gives a connection up for good after some errors; this makes a new one and listens again;
-* messages dropped because a listener was too slow are counted by subject, and the listener is told.
+* A pending request fails immediately when the connection breaks or the broker denies its subject. nats-py waits for
+  the timeout in both cases.
+* `subscribe` raises if the broker denies the subject. nats-py only calls an error callback.
+* The first connection attempt has a timeout and reports why it failed. Rejected credentials are not retried.
+* After some errors nats-py closes its client permanently. This module creates a new client and subscribes again.
+* Messages that a slow subscriber dropped are counted by subject, and the subscriber is notified.
 """
 
 from __future__ import annotations
@@ -20,12 +18,14 @@ import random
 import re
 import secrets
 import time
+import zlib
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Literal
+from urllib.parse import urlsplit
 
 import nats.errors
-from nats.aio.client import Client
+from nats.aio.client import Client, Server
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 
@@ -33,11 +33,12 @@ from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 
+from ._compat import server_info
 from .key_login import HINT, KeyLogin, refusal
-from .pending_requests import Inbox
-from .servers import RECONNECT_WAIT, choose, connection_id, shown
-from .subscription import Listener
 
+RECONNECT_WAIT = 0.1  # Approximate seconds between two connection attempts.
+PENDING_MESSAGES = 64 * 1024
+PENDING_BYTES = 64 * 1024 * 1024  # A bounded subscription drops messages beyond these two limits.
 CONNECT_TIMEOUT = 2
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
@@ -47,8 +48,8 @@ _DENIED = re.compile(r'permissions violation for (publish|subscription) to "([^"
 _log = log.get("bus")
 
 
-class NotAnswered(ControlPlaneUnreachable):
-    """A question got no answer: the connection broke (`lost`), it was `late`, or `nobody` listens there."""
+class RequestError(ControlPlaneUnreachable):
+    """A request failed: the connection broke (`lost`), it timed out (`late`), or it had no responder (`nobody`)."""
 
     def __init__(self, message: str, why: Literal["lost", "late", "nobody"]) -> None:
         super().__init__(message)
@@ -129,7 +130,7 @@ class Connection:
             for listener in list(self._listeners):
                 await listener.begin(client)
             await self._prove(deadline)
-        except NotAnswered as error:
+        except RequestError as error:
             raise self._unreachable(str(error)) from error
         self._up.set()  # not before all listen: who waits for it may rely on hearing
 
@@ -139,7 +140,7 @@ class Connection:
             try:
                 await self.round_trip(max(deadline - time.monotonic(), 0.1))
                 return
-            except NotAnswered as error:
+            except RequestError as error:
                 if error.why != "lost" or time.monotonic() + RECONNECT_WAIT > deadline:
                     raise
                 await asyncio.sleep(RECONNECT_WAIT)  # it broke at once: the library connects anew meanwhile
@@ -212,7 +213,7 @@ class Connection:
 
     @property
     def _server(self) -> dict[str, Any]:
-        return self._client._server_info or {}  # noqa: SLF001 - the library shows only parts of it
+        return server_info(self._client)
 
     async def wait_connected(self, deadline: float) -> None:
         """Return once the connection stands; an error if it does not by then, or the broker refuses our credentials."""
@@ -235,27 +236,32 @@ class Connection:
         """Return a subject that nobody else uses."""
         return f"{self.login.inbox if self.login else '_INBOX'}.{secrets.token_hex(11)}"
 
-    async def ask(
+    async def request(
         self, subject: str, payload: bytes = b"", *, headers: dict[str, str] | None = None, timeout: float = 2.0
     ) -> Msg:
-        """Send one question and return the first answer; NotAnswered if none comes, Forbidden where we must not ask."""
+        """Send a request and return the first reply.
+
+        Raises:
+            RequestError: If no reply arrives.
+            Forbidden: If the broker denies the subject.
+        """
         try:
             with self._inbox.question(subject) as (reply, future):
                 if not self.connected:
-                    raise NotAnswered(f"the connection to {self.url} is down", "lost")
-                await self.send(subject, payload, reply=reply, headers=headers)
+                    raise RequestError(f"the connection to {self.url} is down", "lost")
+                await self.publish(subject, payload, reply=reply, headers=headers)
                 async with asyncio.timeout(timeout):
                     answer = await future
         except TimeoutError:
-            raise NotAnswered(f"no answer on {subject} within {timeout:g} s", "late") from None
+            raise RequestError(f"no answer on {subject} within {timeout:g} s", "late") from None
         if answer.headers and answer.headers.get("Status") == "503":
-            raise NotAnswered(f"nobody answers on {subject}", "nobody")
+            raise RequestError(f"nobody answers on {subject}", "nobody")
         return answer
 
-    async def send(
+    async def publish(
         self, subject: str, payload: bytes = b"", *, reply: str = "", headers: dict[str, str] | None = None
     ) -> None:
-        """Send one message, unacknowledged."""
+        """Publish a message without waiting for an acknowledgment."""
         try:
             # A copy: the library may write into the headers.
             await self._client.publish(subject, payload, reply=reply, headers=dict(headers) if headers else None)
@@ -263,19 +269,19 @@ class Connection:
             limit = self._client.max_payload
             raise ReknitError(f"a message of {len(payload)} bytes on {subject} is larger than {limit}") from error
         except nats.errors.Error as error:
-            raise NotAnswered(f"the connection to {self.url} is down: {error}", "lost") from error
+            raise RequestError(f"the connection to {self.url} is down: {error}", "lost") from error
 
-    async def listen(
+    async def subscribe(
         self, subject: str, callback: Callable[[Msg], None], *, queue: str = "", bounded: bool = True
     ) -> Listener:
-        """Call back for every message on a subject, one after another; goes on after every reconnect."""
+        """Call `callback` for each message on a subject, in order. The subscription survives reconnects."""
         listener = Listener(subject, callback, self._listeners.discard, queue=queue, bounded=bounded)
         self._listeners.add(listener)
         try:
             await listener.begin(self._client)
             if self.connected:
                 await self.round_trip(2.0)  # afterwards the broker knows of us, or has complained
-        except (NotAnswered, nats.errors.Error):
+        except (RequestError, nats.errors.Error):
             pass  # broken meanwhile: the library or `_revive` subscribes again
         except asyncio.CancelledError:
             await listener.stop()
@@ -289,14 +295,14 @@ class Connection:
         """Return when the broker has handled all that was sent before."""
         try:
             with self._inbox.question("") as (reply, future):
-                await self.send(reply)
+                await self.publish(reply)
                 async with asyncio.timeout(timeout):
                     await future
         except TimeoutError:
-            raise NotAnswered(f"no answer from {self.url} within {timeout:g} s", "late") from None
+            raise RequestError(f"no answer from {self.url} within {timeout:g} s", "late") from None
 
     def _fail_questions(self, why: str) -> None:
-        self._inbox.fail(lambda: NotAnswered(f"{self.url}: {why}", "lost"))
+        self._inbox.fail(lambda: RequestError(f"{self.url}: {why}", "lost"))
 
     # --------------------------------------------------------------------------------- the library's callbacks
 
@@ -395,3 +401,121 @@ async def _end(client: Client) -> None:
         await asyncio.wait_for(client.close(), 2.0)
     except Exception as error:  # noqa: BLE001 - closing a client that never connected trips over its own assertions
         _log.debug("closing a connection", exc_info=error)
+
+
+class Listener:
+    """Calls back for every message on one subject, one after another. Made by `Connection.subscribe`.
+
+    If the callback raises, that is logged and the next message comes. Of all listeners with the same `queue` one gets
+    each message. A `bounded` one drops what comes when too much waits already.
+    """
+
+    def __init__(
+        self,
+        subject: str,
+        callback: Callable[[Msg], None],
+        forget: Callable[[Listener], None],
+        *,
+        queue: str = "",
+        bounded: bool = True,
+    ) -> None:
+        self.subject = subject
+        self.on_drop: Callable[[], None] | None = None
+        self._callback = callback
+        self._forget = forget
+        self._queue = queue
+        self._bounded = bounded
+        self._subscription: Subscription | None = None
+
+    async def begin(self, client: Client) -> None:
+        """Subscribe with a client; called by the connection, once for each client that it makes."""
+        self._subscription = await client.subscribe(
+            self.subject,
+            queue=self._queue,
+            cb=self._heard,
+            pending_msgs_limit=PENDING_MESSAGES if self._bounded else 0,
+            pending_bytes_limit=PENDING_BYTES if self._bounded else 0,
+        )
+
+    def is_served_by(self, subscription: Subscription) -> bool:
+        """True if this subscription of the client library is ours."""
+        return self._subscription is subscription
+
+    @property
+    def pending(self) -> int:
+        """Messages that have come and wait to be called back for."""
+        return self._subscription.pending_msgs if self._subscription is not None else 0
+
+    async def stop(self) -> None:
+        """Stop listening; nothing is called back afterwards."""
+        self._forget(self)
+        subscription, self._subscription = self._subscription, None
+        if subscription is not None:
+            with contextlib.suppress(nats.errors.Error):  # it ended with its connection
+                await subscription.unsubscribe()
+
+    async def _heard(self, message: Msg) -> None:
+        if self._subscription is None:
+            return
+        try:
+            self._callback(message)
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - its own fault must not make it deaf
+            # A callback that is no coroutine cannot be cancelled: the error is its own, and would end the subscription.
+            _log.error("listener failed", subject=message.subject, exc_info=error)
+
+
+class Inbox:
+    """Ties answers to questions."""
+
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix
+        self.subject = f"{self._prefix}.*"  # of all answers; whoever owns this hands each message there to `take`
+        self._open: dict[str, tuple[str, asyncio.Future[Msg]]] = {}
+
+    @contextlib.contextmanager
+    def question(self, about: str) -> Iterator[tuple[str, asyncio.Future[Msg]]]:
+        """Open a question about a subject: gives where its answer must go, and the future of it."""
+        token = secrets.token_hex(8)  # who was asked once cannot answer what others are asked
+        future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
+        self._open[token] = (about.lower(), future)
+        try:
+            yield f"{self._prefix}.{token}", future
+        finally:
+            del self._open[token]
+            if future.done() and not future.cancelled():
+                future.exception()  # seen, even when the question was given up meanwhile
+
+    def take(self, message: Msg) -> None:
+        """Give an answer to its question, if that is still open."""
+        question = self._open.get(message.subject.rpartition(".")[2])
+        if question is not None and not question[1].done():
+            question[1].set_result(message)
+
+    def fail(self, make: Callable[[], Exception], about: str | None = None) -> None:
+        """Fail all open questions, or those about one subject (in lower case)."""
+        for subject, future in self._open.values():
+            if not future.done() and about in (None, subject):
+                future.set_exception(make())
+
+
+def shown(url: str) -> str:
+    """Return a URL (or a comma-separated list of them) without user and password."""
+    parts = []
+    for part in url.split(","):
+        found = urlsplit(part.strip())
+        parts.append(
+            part.strip().replace(f"{found.netloc.rpartition('@')[0]}@", "") if "@" in found.netloc else part.strip()
+        )
+    return ",".join(parts)
+
+
+def connection_id(server: str, number: int) -> int:
+    """A connection's number that is unique among the servers of a cluster, each of which counts from 1."""
+    return zlib.crc32(server.encode()) << 31 | number & 0x7FFFFFFF if number else 0
+
+
+def choose(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
+    """Least tried first, after a pause with jitter: a thousand clients must not come back in the same millisecond."""
+    server = min(servers, key=lambda s: s.reconnects)
+    wait = RECONNECT_WAIT * min(1.0 + server.reconnects / 20, 5.0)
+    return server, random.uniform(0.2, 1.0) * wait

@@ -14,14 +14,10 @@ from nats.aio.msg import Msg
 from reknit.config.child_process_env import Endpoint
 from reknit.events.subjects import STREAM
 from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
-from reknit.security.key_file import read_key
 
-from .connection import Connection
-from .early_election import call_elections
+from .connection import Connection, connection_id
 from .key_login import KeyLogin
-from .servers import connection_id
 
 SPREAD = 0.3  # seconds over which the members of a job read the log again after an election
 _ACCOUNT = "REKNIT"
@@ -37,11 +33,9 @@ class News:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._system: Connection | None = None
-        self._tasks = Tasks()
 
     async def close(self) -> None:
         """End the connection to the system account."""
-        await self._tasks.stop()
         if self._system is not None:
             await self._system.close()
 
@@ -58,12 +52,8 @@ class News:
 
         try:
             if (system := await self._to_system(end, source)) is None:
-                if self._connection.clustered:
-                    _log.warning("without REKNIT_NATS_SYSTEM_PASSWORD an election among the brokers takes 4 to 9 s")
                 return False
-            if system.clustered:
-                self._tasks.start(call_elections(system, read_key(end.key).account if end.key else _ACCOUNT))
-            await system.listen(_SYSTEM.format("*" if end.key else _ACCOUNT), on_message)
+            await system.subscribe(_SYSTEM.format("*" if end.key else _ACCOUNT), on_message)
         except ControlPlaneUnreachable as error:
             _log.warning("no disconnect notices", reason=str(error))
             return False
@@ -81,9 +71,9 @@ class News:
         if (system := await self._to_system(end, source)) is None:
             return []
         inbox = system.new_inbox()
-        listener = await system.listen(inbox, on_message)
+        listener = await system.subscribe(inbox, on_message)
         try:
-            await system.send("$SYS.REQ.SERVER.PING", reply=inbox)
+            await system.publish("$SYS.REQ.SERVER.PING", reply=inbox)
             await asyncio.sleep(within)
         finally:
             await listener.stop()
@@ -113,6 +103,6 @@ class News:
             asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), soon)
 
         try:
-            await self._connection.listen(_ELECTED, on_message)
+            await self._connection.subscribe(_ELECTED, on_message)
         except Unauthorized as error:
             _log.warning("elections among the brokers are not heard", reason=str(error))

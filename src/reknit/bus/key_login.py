@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import ssl
-import time
 from typing import Any
 
 import nats.errors
-from nats.aio.client import DEFAULT_BUFFER_SIZE, Client, Srv
-from nats.aio.transport import TcpTransport
+from nats.aio.client import Client
 
 from reknit.config.child_process_env import Endpoint
 from reknit.runtime.errors import Unauthorized
 from reknit.security.key_file import BROKER_NAME, broker_context, read_key
 from reknit.security.nats_jwt import ACCOUNT, USER, NKey
+
+from ._compat import TlsClient
 
 NO_KEY = "it is secured, and no key was given (or its certificate is not one that this machine trusts)"
 OTHER_KEY = "the key is of another cluster, or was replaced by a rotation"
@@ -37,7 +36,7 @@ class KeyLogin:
 
     def client(self) -> Client:
         """Return a client of the library that is to be connected with `options`."""
-        return _Client(self._endpoint.key)
+        return TlsClient(lambda: broker_context(self._endpoint.key))
 
     def options(self) -> dict[str, Any]:
         """Return what `Client.connect` needs."""
@@ -54,39 +53,6 @@ class KeyLogin:
         account = key.system_account if self.role == "system" else key.account
         claims = {"type": "user", "issuer_account": account, "tags": [f"job:{end.job}"]}
         return signer.issue(self._user.public, end.member, **claims).encode()
-
-
-class _Client(Client):
-    def __init__(self, key_file: str) -> None:
-        super().__init__()
-        self._key_file = key_file
-
-    @property
-    def ssl_context(self) -> ssl.SSLContext:
-        return broker_context(self._key_file)
-
-    async def _connect_to_server(self, s: Srv) -> None:
-        s.last_attempt = time.monotonic()
-        self._transport = _Transport()  # type: ignore[no-untyped-call]
-        await self._transport.connect(s.uri, DEFAULT_BUFFER_SIZE, self.options["connect_timeout"])
-
-
-class _Transport(TcpTransport):
-    """The library's own waits 30 s for the goodbye of a broker that is gone, and warns of each one that comes."""
-
-    _tcp: asyncio.BaseTransport | None = None
-
-    async def connect_tls(self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int) -> None:
-        assert self._io_writer is not None
-        self._tcp = self._io_writer.transport
-        await self._io_writer.start_tls(ssl_context, server_hostname=uri, ssl_handshake_timeout=connect_timeout)
-
-    def close(self) -> None:
-        if self._tcp is not None:
-            self._tcp.close()
-
-    async def wait_closed(self) -> None:
-        await asyncio.sleep(0)
 
 
 def refusal(error: Exception, *, with_key: bool) -> str:

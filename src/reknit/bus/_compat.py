@@ -1,0 +1,64 @@
+"""Every use of nats-py's private API.
+
+pyproject.toml limits nats-py to the versions that this module was tested with. Before raising that limit, run
+tests/core/bus/test_compat.py and tests/security/test_broker.py, including its slow tests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Callable
+from typing import Any
+
+from nats.aio.client import DEFAULT_BUFFER_SIZE, Client, Srv
+from nats.aio.transport import TcpTransport
+
+
+def server_info(client: Client) -> dict[str, Any]:
+    """Return the server's INFO message. nats-py does not expose its `server_id`, `cluster` and `jetstream` fields."""
+    return client._server_info or {}  # noqa: SLF001
+
+
+class TlsClient(Client):
+    """A client that creates a new TLS context for each connection attempt, and closes without a TLS shutdown.
+
+    Args:
+        make_context: Returns the TLS context. Calling it on each attempt picks up rotated credentials.
+    """
+
+    def __init__(self, make_context: Callable[[], ssl.SSLContext]) -> None:
+        super().__init__()
+        self._make_context = make_context
+
+    @property
+    def ssl_context(self) -> ssl.SSLContext:
+        return self._make_context()
+
+    async def _connect_to_server(self, s: Srv) -> None:
+        s.last_attempt = time.monotonic()
+        self._transport = _TlsTransport()  # type: ignore[no-untyped-call]
+        await self._transport.connect(s.uri, DEFAULT_BUFFER_SIZE, self.options["connect_timeout"])
+
+
+class _TlsTransport(TcpTransport):
+    """A transport that closes the TCP socket directly.
+
+    nats-py's transport waits 30 seconds for the TLS shutdown of an unresponsive broker, which delays reconnecting.
+    It also logs a warning whenever a broker closes the connection.
+    """
+
+    _tcp: asyncio.BaseTransport | None = None
+
+    async def connect_tls(self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int) -> None:
+        assert self._io_writer is not None
+        self._tcp = self._io_writer.transport
+        await self._io_writer.start_tls(ssl_context, server_hostname=uri, ssl_handshake_timeout=connect_timeout)
+
+    def close(self) -> None:
+        if self._tcp is not None:
+            self._tcp.close()
+
+    async def wait_closed(self) -> None:
+        await asyncio.sleep(0)

@@ -1,1 +1,0 @@
-"""One NATS connection that survives reconnects, and what the servers themselves tell. Below the bus."""

@@ -1,0 +1,16 @@
+"""The services and the agent start with every run, so they must not import the large numerical libraries."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import sys
+import reknit.services.checkpoint.app, reknit.services.membership.app, reknit.services.shards.app
+import reknit.services.monitor.app, reknit.worker.agent.agent_main
+print(*sorted({"numpy", "torch"} & set(sys.modules)))
+"""
+
+
+def test_services_and_agent_import_neither_numpy_nor_torch() -> None:
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
+    assert done.stdout == "\n"
