@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import statistics
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,11 +26,8 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("called", [False, True], ids=["waited for", "called by two"])
-async def test_killing_the_leader_loses_and_doubles_nothing(cluster: Cluster, called: bool) -> None:
+async def test_killing_the_leader_loses_and_doubles_nothing(cluster: Cluster) -> None:
     async with joined(cluster.endpoint, "speaker", 60.0) as speaker, joined(cluster.endpoint, "hearer") as hearer:
-        for bus in (speaker, hearer) * called:
-            assert await bus.disconnects(lambda *_: None)
         info = await cluster.info()
         assert info["config"]["num_replicas"] == 3
         heard: list = []

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
 import signal
 import statistics
+import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from support.agents import until
@@ -111,6 +114,35 @@ def test_whichever_broker_is_killed_steps_go_on_and_a_death_is_mended(place: Pla
             what = f"{'a follower' if behind else 'the leader'} killed{' and a worker' * dies}, longest step"
             record(what, max(took), usual=statistics.median(took), next_world=world)
             cluster.start(victim)
+        place.call("stop", "--job=t")
+        assert place.json("ledger", "verify", "--job=t")["ok"]
+    all_calm(notes, tmp_path)
+
+
+def test_training_continues_when_a_node_dies_with_the_leader_of_the_log(place: Place, tmp_path: Path) -> None:
+    """The surviving node needs a membership change, which waits for the election. REKNIT_TIMES gets the stall."""
+    (tmp_path / "steps").mkdir()
+    notes = Notes(tmp_path / "steps")
+    script = (str(place.script("train.py", SCRIPT)), "steps", "0.02", "9999", "-1")
+    place.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
+    with Cluster(tmp_path) as cluster:
+        asyncio.run(cluster.formed())
+        nats = f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}"
+        flags = (nats, "--job=t", "--nnodes=1:2", "--last-call=0")
+        place.start("run", *flags, "--node=a", *script)
+        together(notes, 1)
+        node = psutil.Process(place.start("run", *flags, "--node=b", *script).pid)
+        together(notes, 2)
+        asyncio.run(cluster.whole())
+        leader = asyncio.run(cluster.leader())
+        processes = [node, *node.children(recursive=True)]
+        generation, killed_at = max(s.generation for s in notes.read()), time.time()
+        cluster.kill(leader)
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        resumed = until(lambda: [s.time for s in notes.read() if s.generation > generation], "the next world", 120.0)
+        record("the leader and a node killed, first step of the next world", min(resumed) - killed_at)
         place.call("stop", "--job=t")
         assert place.json("ledger", "verify", "--job=t")["ok"]
     all_calm(notes, tmp_path)
