@@ -150,3 +150,11 @@ async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(tmp
             await publish_and_read("follower down")
             cluster.start(follower)
             await publish_and_read("follower restarted")
+
+
+async def test_concurrent_publishes_with_one_id_store_one_event(cluster: Cluster) -> None:
+    """The leader rejects a duplicate while it is still replicating the original, so the publisher must retry."""
+    async with joined(cluster.endpoint, "publisher", 60.0) as bus:
+        sequences = await asyncio.gather(*(bus.publish("job", numbered(1), id="a", deadline=60.0) for _ in range(20)))
+        assert len(set(sequences)) == 1
+        assert numbers(await bus.backlog(job="job", deadline=60.0)) == [1]

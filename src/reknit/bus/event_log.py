@@ -28,7 +28,7 @@ from .jetstream import (
     NOT_FOUND,
     NOT_NOW,
     STALE,
-    TOO_MANY_CONSUMERS,
+    TRANSIENT,
     Refused,
     Stored,
     call,
@@ -378,7 +378,7 @@ class Journal:
             except RequestError as error:
                 problem = str(error)
             except Refused as refused:
-                if refused.status != NOT_NOW and refused.code != TOO_MANY_CONSUMERS:
+                if refused.status != NOT_NOW and refused.code not in TRANSIENT:
                     raise ReknitError(f"the broker at {self._connection.url} refused: {refused}") from refused
                 problem = f"it refused: {refused}"
             if time.monotonic() + pause > deadline:

@@ -25,7 +25,8 @@ NOT_FOUND = frozenset({10037, NO_STREAM})  # codes: no such message, no such str
 IN_USE = 10058  # code: a stream of this name is there, made otherwise
 NO_JETSTREAM = frozenset({10039, 10076})  # codes: the account, or the broker, has no JetStream
 NO_PEERS = 10005  # code: the cluster has fewer brokers, now, than replicas are wanted
-TOO_MANY_CONSUMERS = 10026  # code: the stream has reached its consumer limit, until other reads finish
+TRANSIENT = frozenset({10026, 10158})
+"""Codes worth a retry: the stream is at its consumer limit; a message with the same ID is still being replicated."""
 NOT_NOW = 503  # status: no leader, no space, not yet open; it may become better
 
 
