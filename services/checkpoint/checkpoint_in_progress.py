@@ -16,6 +16,7 @@ class Flight:
     checkpoint: str  # its id
     at_step: int = 0  # not before this many committed steps
     reason: str = ""  # why it was asked for
+    final: bool = False  # The workers are about to stop or leave, and wait for this checkpoint.
     trace: str = ""  # traceparent of the request
     # began_at, moved_at: when it was asked for, and when something of it was heard last (own clock, seconds).
     began_at: float = 0.0

@@ -15,7 +15,6 @@ from reknit.checkpoint import keep_best
 from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, checkpoint_id
 from reknit.checkpoint.storage_interface import is_address
 from reknit.events import (
-    MAKES_WAY,
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRequested,
@@ -41,7 +40,7 @@ from .missing_chunks import (
     reassign,
 )
 from .schedule import due
-from .view import LAST, View, hear, see
+from .view import View, hear, see
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -117,13 +116,16 @@ def _next(view: View, now: float) -> tuple[tuple[Out, ...], tuple[object, ...], 
         if wanted is None or view.spec is None:
             return refusals, (), ""
         checkpoint = checkpoint_id(view.spec.run, view.log_from + view.asked + 1)
-        request = CheckpointRequested(checkpoint=checkpoint, at_step=wanted.at_step, reason=wanted.reason)
+        request = CheckpointRequested(
+            checkpoint=checkpoint, at_step=wanted.at_step, reason=wanted.reason, final=wanted.final
+        )
         reason = f"checkpoint {checkpoint} asked for, not before step {wanted.at_step}: {wanted.reason}"
         asked = Out(request, id=checkpoint, opens=Opening("checkpoint.asked"))
         return (*refusals, asked), (), reason
     fault = _fault(view, flight, now)
     if fault:
-        return (*refusals, _failure(flight.checkpoint, fault, flight)), (), f"{flight.checkpoint} given up: {fault}"
+        failure = _failure(flight.checkpoint, fault, flight, superseded=_is_superseded(view, flight))
+        return (*refusals, failure), (), f"{flight.checkpoint} given up: {fault}"
     if complete(flight) and covered(flight, view.ledger):
         return refusals, (_commit(view, flight),), f"{flight.checkpoint}: all files of step {flight.step} are there"
     if orphans(flight):
@@ -143,8 +145,8 @@ def _fault(view: View, flight: Flight, now: float) -> str:
         return flight.fault
     if complete(flight) and covered(flight, view.ledger):
         return ""
-    if view.ending and flight.step < 0 and flight.reason not in LAST and view.reached < flight.at_step:
-        return f"{MAKES_WAY} {flight.at_step}"
+    if _is_superseded(view, flight):
+        return f"the job stops before step {flight.at_step}"
     if orphans(flight) and not reassign(flight):
         return f"nobody who holds the copy is left; {missing_in_words(flight)}"
     patience = PATIENCE_AFTER_END if view.over else PATIENCE
@@ -160,8 +162,14 @@ def _fault(view: View, flight: Flight, now: float) -> str:
     return ""
 
 
-def _failure(checkpoint: str, reason: str, flight: Flight | None = None) -> Out:
-    failed = CheckpointFailed(checkpoint=checkpoint, reason=reason, step=flight.step if flight else -1)
+def _is_superseded(view: View, flight: Flight) -> bool:
+    """Return whether the job stops before the step for which this checkpoint was requested."""
+    return view.ending and not flight.fault and not flight.final and flight.step < 0 and view.reached < flight.at_step
+
+
+def _failure(checkpoint: str, reason: str, flight: Flight | None = None, *, superseded: bool = False) -> Out:
+    step = flight.step if flight else -1
+    failed = CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, superseded=superseded)
     return Out(failed, id=f"{checkpoint}-failed", trace=flight.trace if flight else "", error=reason)
 
 

@@ -6,7 +6,7 @@ import dataclasses
 
 from reknit.checkpoint.interval import interval_for_overhead
 
-from .view import ALL_LEAVE, JOB_STOPS, View
+from .view import View
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -15,6 +15,7 @@ class Due:
 
     at_step: int  # not before this many committed steps
     reason: str  # why, in words
+    final: bool = False  # The workers are about to stop or leave.
 
 
 def due(view: View, now: float) -> Due | None:
@@ -32,9 +33,9 @@ def due(view: View, now: float) -> Due | None:
     if not view.members or not (view.running or view.stopping):
         return None
     if view.ending:
-        reason = JOB_STOPS if view.stopping else ALL_LEAVE
+        reason = "job stops" if view.stopping else "too few workers stay"
         due = not view.going <= view.final
-        return Due(view.reached, reason) if due and view.reached > max(view.saved, 0) else None
+        return Due(view.reached, reason, final=True) if due and view.reached > max(view.saved, 0) else None
     wanted = (
         _by_steps(view, spec.checkpoint_every_steps)
         or _by_time(view, spec.checkpoint_every_seconds, now)

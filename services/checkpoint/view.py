@@ -46,10 +46,6 @@ from reknit.sampling.sample_order import Course, known_course
 
 from .checkpoint_in_progress import Flight, contradiction, without
 
-JOB_STOPS = "job stops"  # reason of the last checkpoint of a run that is stopped politely
-ALL_LEAVE = "too few workers stay"  # reason of a checkpoint of what nobody may have soon
-LAST = frozenset({JOB_STOPS, ALL_LEAVE})
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class View:
@@ -246,8 +242,10 @@ def _requested(view: View, event: CheckpointRequested, now: float, trace: str) -
         mark=max(view.mark, event.at_step),
         marked_at=now,
         # where all leave the ring ends with it; else others go on for a while, and may be told to leave too
-        final=view.final | view.going if event.reason in LAST and len(view.going) == len(view.members) else view.final,
-        flight=Flight(event.checkpoint, event.at_step, event.reason, trace=trace, began_at=now, moved_at=now),
+        final=view.final | view.going if event.final and len(view.going) == len(view.members) else view.final,
+        flight=Flight(
+            event.checkpoint, event.at_step, event.reason, final=event.final, trace=trace, began_at=now, moved_at=now
+        ),
     )
 
 
@@ -361,7 +359,7 @@ def _failed(view: View, event: CheckpointFailed) -> View:
         return dataclasses.replace(view, last=None, given_up=(*view.given_up, event.checkpoint)) if lost else view
     # a worker says what is wrong with its disk; where its writers are gone the others may still have a later state
     final = view.final
-    if flight.reason in LAST:
+    if flight.final:
         final = final | view.going if event.worker else final - view.going
     given_up = (*view.given_up, event.checkpoint)
     return dataclasses.replace(view, flight=view.last, last=None, given_up=given_up, final=final)

@@ -33,7 +33,7 @@ from . import restart_mode
 from .detection.failure_batching import BURST, CHECK_WAIT, LONGEST_BURST, SETTLE, UNSTABLE_WAIT, relink_wait, removable
 from .detection.failure_detector import Verdict, judge
 from .detection.signs_of_life import disconnected, hear, is_cut_off, is_silent, node_is_gone, notice, told_of
-from .log_fold.log_fold import LOST, read
+from .log_fold.log_fold import read
 from .state import trace_of_change
 from .state.damping import Kept
 from .state.view import Check, Life, Node, Record, Sight, View, Worker
@@ -275,7 +275,8 @@ def _out_of_reach(view: View, worker: Worker) -> Out:
 
 def _lost(view: View, node: Node) -> Out:
     # Its arrival and the generation make the id: said once for each time it was there, whoever says it.
-    event = AgentLeft(node=node.node, reason=LOST, arrival=node.seq)
+    reason = "its agent is gone and none of its processes lives"
+    event = AgentLeft(node=node.node, reason=reason, arrival=node.seq, lost=True)
     return Out(event, id=f"lost/{view.job}/{node.node}/{node.seq}/{view.record.generation}")
 
 

@@ -54,7 +54,6 @@ NODE_TIMEOUT_WHILE_STOPPING = 2.0
 RETURN_TIMEOUT = 30.0
 """Seconds for which a restart waits for a live node of the previous attempt to fork its new processes."""
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
-_EXTERNAL_SIGNALS = frozenset({-signal.SIGHUP, -signal.SIGINT, -signal.SIGKILL, -signal.SIGTERM})
 
 Proposal = WorldChanged | WorkerFailed | JobFinished
 
@@ -245,7 +244,7 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     subject = f"rank {failed_rank} on {exit_.node}"
     if exit_.error is None:
         how = in_words(exit_.code, out_of_memory=exit_.out_of_memory)
-        external = exit_.code in _EXTERNAL_SIGNALS and not exit_.out_of_memory
+        external = damping.is_external(exit_)
         text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
         return _failure(attempt, failed_rank, text, exit_.stderr_tail, signature="" if external else how)
     text = f"{subject} failed: {exit_.error.summary}"

@@ -11,7 +11,6 @@ import pytest
 from reknit.bus.lost_log import first_after
 from reknit.checkpoint.manifest import last_checkpoint_id, run_of
 from reknit.events import (
-    MAKES_WAY,
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRestored,
@@ -21,7 +20,7 @@ from reknit.events import (
     WorkerPulse,
 )
 from reknit.services.checkpoint.decide import decide
-from reknit.services.checkpoint.view import ALL_LEAVE, JOB_STOPS, View
+from reknit.services.checkpoint.view import View
 from support.services.checkpoint_service import service, steps, written
 from support.services.history import member, world
 
@@ -209,7 +208,7 @@ def test_a_lost_publication_is_asked_for_again() -> None:
 def test_a_polite_stop_takes_one_last_checkpoint() -> None:
     it = service(checkpoint_every_steps=0)
     it.publish(steps(0, 8), JobStopAsked())
-    assert [(r.at_step, r.reason) for r in it.requests()] == [(9, JOB_STOPS)]
+    assert [(r.at_step, r.final) for r in it.requests()] == [(9, True)]
     it.commit("r1-1", 10)
     it.publish(steps(10, 12))
     it.tick(3)
@@ -227,14 +226,14 @@ def test_a_stop_at_once_and_a_stop_without_new_steps_take_none() -> None:
     it.publish(steps(0, 19))
     it.commit("r1-1", 20)
     it.publish(JobStopAsked())
-    assert len([r for r in it.requests() if r.reason == JOB_STOPS]) == 0
+    assert len([r for r in it.requests() if r.final]) == 0
 
 
 def test_a_request_for_a_later_step_makes_way_for_the_last_one() -> None:
     it = service()
     it.publish(steps(0, 10), JobStopAsked())
     assert [r.at_step for r in it.requests()] == [20, 11]
-    assert "stops before step 20" in it.failures()[0].reason
+    assert it.failures()[0].superseded
 
 
 def test_the_last_one_comes_after_the_one_that_is_being_written() -> None:
@@ -242,7 +241,7 @@ def test_the_last_one_comes_after_the_one_that_is_being_written() -> None:
     it.publish(steps(0, 19), written("r1-1", 0, "a"), steps(20, 22), JobStopAsked())
     assert len(it.requests()) == 1
     it.commit("r1-1", 20)
-    assert [(r.checkpoint, r.reason) for r in it.requests()][1:] == [("r1-2", JOB_STOPS)]
+    assert [(r.checkpoint, r.final) for r in it.requests()][1:] == [("r1-2", True)]
 
 
 def leaving(worker: str, incarnation: int = 1) -> WorkerLeaving:
@@ -256,7 +255,7 @@ def test_what_nobody_would_have_any_more_is_saved_before_the_last_one_leaves() -
     it.publish(leaving("c", 7))
     assert it.requests() == [], "another life of that name"
     it.publish(leaving("c"))
-    assert [(r.at_step, r.reason) for r in it.requests()] == [(9, ALL_LEAVE)]
+    assert [(r.at_step, r.final) for r in it.requests()] == [(9, True)]
     it.commit("r1-1", 10)
     it.publish(steps(10, 11), world(2, status="paused", removed=("a", "b", "c")))
     it.tick(3)
@@ -274,11 +273,11 @@ def test_others_that_come_after_and_leave_too_are_saved_again() -> None:
     it.publish(CheckpointRestored(run="r1", checkpoint="r1-1", step=9, worker="a", generation=3), steps(9, 12))
     assert len(it.requests()) == 1
     it.publish(leaving("a", 2))
-    assert [(r.checkpoint, r.at_step, r.reason) for r in it.requests()][1:] == [("r1-2", 13, ALL_LEAVE)]
+    assert [(r.checkpoint, r.at_step, r.final) for r in it.requests()][1:] == [("r1-2", 13, True)]
 
 
 def test_a_request_for_a_later_step_makes_way_when_all_leave() -> None:
     it = service()
     it.publish(steps(0, 10), *(leaving(worker) for worker in "abc"))
-    assert [(r.at_step, r.reason) for r in it.requests()] == [(20, "every 20 steps"), (11, ALL_LEAVE)]
-    assert it.failures()[0].reason.startswith(MAKES_WAY)
+    assert [(r.at_step, r.final) for r in it.requests()] == [(20, False), (11, True)]
+    assert it.failures()[0].superseded

@@ -300,7 +300,7 @@ class Reduction:
             control_piece.compare(heard, self.step, chain=self.chain, weights=wishes.weights, state=wishes.state)
             if heard.sent != self._got.intdigest():
                 reason = f"diverged: partial sums of step {self.step} arrived other than they were sent"
-                raise LinkBroken("previous", reason)
+                raise LinkBroken("previous", reason, diverged=True)
             wishes = step_agreement.merge(heard, wishes)
         if where.place != where.last:
             wishes = replace(wishes, sent=self._sent.intdigest())
@@ -324,6 +324,7 @@ class Reduction:
                 "previous",
                 f"diverged: the result of step {self.step} arrived here with chain {after:016x}, "
                 f"the last active has {settled.after:016x}",
+                diverged=True,
             )
         if self.where.passes_final or self.where.last == 0:
             self._send(Kind.FINAL, len(self.cut), self.slots, payload)

@@ -43,7 +43,7 @@ def compare(told: Wishes | Settled, step: int, *, chain: int, weights: int, stat
         why = f"in step {step} the optimizer's state is {told.state:016x} there, {state:016x} here"
     else:
         return
-    raise LinkBroken("previous", f"diverged: {why}")
+    raise LinkBroken("previous", f"diverged: {why}", diverged=True)
 
 
 def with_culprits(

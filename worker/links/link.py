@@ -38,12 +38,15 @@ under way while a healthy peer computes and does not read.
 class LinkBroken(ReknitError):
     """The connection to a neighbour is gone, or it broke the protocol: raised by all that sends or receives."""
 
-    def __init__(self, side: str, reason: str, *, orderly: bool = False, unmade: bool = False) -> None:
+    def __init__(
+        self, side: str, reason: str, *, orderly: bool = False, unmade: bool = False, diverged: bool = False
+    ) -> None:
         super().__init__(f"link to the {side} worker: {reason}")
         self.side = side  # "previous" or "next"
         self.reason = reason
         self.orderly = orderly  # the peer said BYE before it closed
         self.unmade = unmade  # there was no connection yet, and there is none to be had
+        self.diverged = diverged  # This worker closes the link because a digest did not match.
 
 
 class Link:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import traceback
 
 from reknit.events import WorkerFailed
-from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration
+from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration, UsageError
 
 
 class Left(SystemExit):
@@ -47,6 +47,8 @@ def failure(
         step=step,
         slot=slot,
         samples=samples,
+        error_type=type(error).__name__,
+        usage_error=isinstance(error, UsageError),
     )
 
 

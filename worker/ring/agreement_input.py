@@ -110,7 +110,7 @@ class Voice:
         if shared.weights.before:
             why = f"the weights changed while step {shared.step} was computed with them"
             if self._links.following is not None:
-                raise LinkBroken("next", f"diverged: {why}")
+                raise LinkBroken("next", f"diverged: {why}", diverged=True)
             raise Diverged(
                 f"{why}, and no other worker has them",
                 hint="bad memory, or a script that changes weights through .data in its forward pass "

@@ -53,7 +53,7 @@ class Auditor:
             self._tell(world, step, verdict, words)
         if self._shared.worker in verdict.wrong:
             raise RefusedByJob(words)
-        raise LinkBroken("previous", f"diverged: {', '.join(verdict.wrong)} must not go on")
+        raise LinkBroken("previous", f"diverged: {', '.join(verdict.wrong)} must not go on", diverged=True)
 
     def committed(self, world: WorldChanged, step: int, verdict: Verdict) -> None:
         """A step was committed; if it cannot be reproduced, that is said once, and nothing is compared any more."""

@@ -92,7 +92,9 @@ class Parting:
         mine = [shared.own_weights(), shared.weights.state]
         ends = circulate(ring.index(self._shared.worker), len(ring), links.previous, links.following, mine)
         if not recovery_decision.agreed([(int(weights), int(state)) for weights, state in ends]):
-            raise LinkBroken("previous", f"diverged: the states after step {shared.total - 1} are not equal")
+            raise LinkBroken(
+                "previous", f"diverged: the states after step {shared.total - 1} are not equal", diverged=True
+            )
         self.bye()
 
     def bye(self) -> None:

@@ -218,7 +218,9 @@ class Caller:
             links.previous, onward, decision.furthest, shared.pool.take
         )
         if hash_chain.follow(committed.settled.chain, buffer) != committed.chain:
-            raise LinkBroken("previous", f"diverged: the result of step {decision.furthest} arrived other than it was")
+            raise LinkBroken(
+                "previous", f"diverged: the result of step {decision.furthest} arrived other than it was", diverged=True
+            )
         if me in decision.lacking:
             self._commit(Result(buffer, committed, shape, onward, ticket))
             shared.adopt(decision.step, decision.owners)
@@ -235,7 +237,7 @@ class Caller:
                 shared.results.pop(step)
             else:
                 shared.stray(why, Wrong(self._shared.worker, "result", found, held.of.chain, "own"))
-        raise LinkBroken("next", why)
+        raise LinkBroken("next", why, diverged=True)
 
 
 def member_of(world: WorldChanged, shared: Exchange) -> Member | None:

@@ -101,6 +101,7 @@ class RecoveryReport:
                 side="previous" if broken.side == "previous" else "next",
                 error=broken.reason,
                 unmade=broken.unmade,
+                diverged=broken.diverged,
             )
         )
         self._break = time.monotonic(), f"{peer}: {broken.reason}"

@@ -370,7 +370,9 @@ class Engine:
                 return
         following = self.neighbours.following
         if shared.weights.why or shared.early.spoilt:
-            broken = LinkBroken(broken.side, shared.weights.why or shared.early.spoilt)
+            broken = LinkBroken(
+                broken.side, shared.weights.why or shared.early.spoilt, diverged=bool(shared.weights.why)
+            )
         elif following is not None and following.failure:
             broken = LinkBroken("next", following.failure)
         self.report.broke(world, broken)

@@ -89,6 +89,6 @@ def relink_due(record: Record, sight: Sight, verdict: Verdict, now: float) -> bo
 
 def relink_wait(record: Record) -> float:
     """Seconds from the first report of a broken link to a new generation of the same members."""
-    first = DIVERGED if any(b.error.startswith("diverged") for b in record.breaks) else RELINK
+    first = DIVERGED if any(b.diverged for b in record.breaks) else RELINK
     wait: float = min(first * 2 ** min(record.relinks, 8), LONGEST)
     return wait

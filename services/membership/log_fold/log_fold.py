@@ -41,9 +41,6 @@ from reknit.services.membership.world import dataset_or_script_mismatch, host_li
 
 from . import worker_lifecycle as lives
 
-LOST = "its agent is gone and none of its processes lives"
-"""Reason of a `node.left` that membership says for an agent that cannot."""
-
 
 def read(record: Record, event: Event, seq: int, at: float = 0.0) -> Record:
     """Return the record after one event of the job's log; the same object if the event changes nothing."""
@@ -157,7 +154,7 @@ def _node_left(record: Record, event: AgentLeft) -> Record:
     if lifecycle.is_old_news(event, node.seq if node is not None else -1, lives=bool(going) and record.mode == "ring"):
         return record
     if node is not None:
-        left = dataclasses.replace(node, left=True, lost=event.reason == LOST)
+        left = dataclasses.replace(node, left=True, lost=event.lost)
         record = dataclasses.replace(record, nodes=put(record.nodes, event.node, left))
     detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
     for life in going:

@@ -6,7 +6,9 @@ A *life* is a worker id with its incarnation; who registers is let in or not by 
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Iterable
+from typing import Literal
 
 from reknit.events import (
     Event,
@@ -169,7 +171,7 @@ def _exited(record: Record, event: WorkerExited) -> Record:
         if not _at_the_door(record, event.node, life):
             record = dataclasses.replace(record, restarts=record.restarts + 1)
         if not any(_is_of(f, life) for f in record.failures):
-            record = _fail(record, life, how_it_ended(event), event.last_step, registered=registered, log=event.log)
+            record = _fail(record, life, event, registered=registered)
     if before is not None:
         return end(record, life, dataclasses.replace(before, code=event.code))
     evidence = observe("exit", event.worker, f"agent of {event.node}", f"its agent reaped it ({how_it_ended(event)})")
@@ -208,11 +210,9 @@ def _failed(record: Record, event: WorkerFailed) -> Record:
     told = before is not None and (before.how != "died" or any(_is_of(f, life) for f in record.failures))
     if told or not _of_this_run(record, life):
         return record
-    lines = _last_words(event.traceback)
-    text = lines[-1] if lines else event.error
     worker = alive(record, *life)
-    record = _fail(record, life, text, event.step, registered=worker is not None, raised=True)
-    evidence = observe("exit", event.worker, event.worker, f"its script raised {text}")
+    record = _fail(record, life, event, registered=worker is not None)
+    evidence = observe("exit", event.worker, event.worker, f"its script raised {_summary(event)}")
     if before is not None:  # that it is gone was seen first; this is why
         return end(record, life, dataclasses.replace(before, evidence=evidence))
     if worker is None:
@@ -220,28 +220,46 @@ def _failed(record: Record, event: WorkerFailed) -> Record:
     return end(record, life, Ending("died", evidence, worker.node))
 
 
-def _fail(
-    record: Record, life: Life, text: str, step: int, *, registered: bool, raised: bool = False, log: str = ""
-) -> Record:
-    failure = Failure(
+def _summary(event: WorkerFailed) -> str:
+    lines = _last_words(event.traceback)
+    return lines[-1] if lines else event.error
+
+
+def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
+    if event.code >= 0 and not event.signal:
+        return "exit"
+    return "external" if damping.is_external(event) else "crash"
+
+
+def _fail(record: Record, life: Life, event: WorkerFailed | WorkerExited, *, registered: bool) -> Record:
+    """Record a failure, and count it against the worker's node unless the node cannot be at fault."""
+    step = event.step if isinstance(event, WorkerFailed) else event.last_step
+    new_failure = functools.partial(
+        Failure,
         worker=life[0],
         incarnation=life[1],
-        text=text,
         step=step if step >= 0 else record.committed,
-        raised=raised,
         registered=registered,
-        log=log,
         committed=record.committed,
         at=record.clock,
         leased=life in record.leasing,
     )
-    node = "" if failure.leased else _node_of(record, life)  # it says something of the shard, not of the node
+    if isinstance(event, WorkerFailed):
+        failure = new_failure(
+            text=_summary(event), cause="exception", error_type=event.error_type, usage_error=event.usage_error
+        )
+    else:
+        failure = new_failure(text=how_it_ended(event), cause=_cause_of_exit(event), log=event.log)
+    dampers = record.dampers
+    if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.
+        alone = one_node(record.nodes.values())
+        dampers = damping.failed(dampers, _node_of(record, life), record.clock, failure.text, alone=alone)
     return dataclasses.replace(
         record,
-        dampers=damping.failed(record.dampers, node, record.clock, text, alone=one_node(record.nodes.values())),
+        dampers=dampers,
         failures=(*record.failures, failure)[-_KEPT_FAILURES:],
-        began=record.began
-        or step > record.base,  # the steps before it are committed; the ledger may still be on its way
+        # The earlier steps are committed, even if their ledger records have not arrived yet.
+        began=record.began or step > record.base,
     )
 
 

@@ -21,8 +21,11 @@ node of a job is never in quarantine: there is no other to tell the node's fault
 from __future__ import annotations
 
 import dataclasses
+import signal
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
+
+from reknit.events import WorkerExited
 
 Kind: TypeAlias = Literal["flapping", "failing"]
 
@@ -40,9 +43,6 @@ LONGEST_QUARANTINE = 3600.0
 PEACE = 3600.0  # seconds after the end of a quarantine that take one off
 
 SLACK = 5.0  # seconds by which the broker's clock, as services know it, may be behind what it stored
-
-FROM_OUTSIDE = frozenset({"signal 1", "signal 2", "signal 9", "signal 15"})
-"""Ends that somebody else brought about; they say nothing against the script or the node."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,11 +96,16 @@ def hold_of(flaps: int) -> float:
     return min(LONGEST_HOLD, HOLD * 2.0 ** min(flaps - FREE_FLAPS - 1, 32))
 
 
+def is_external(event: WorkerExited) -> bool:
+    """Return whether a user or the platform terminated the process, so that neither script nor node is at fault."""
+    return -event.code in (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM) and not event.out_of_memory
+
+
 def failed(
     dampers: Mapping[str, Damper], node: str, at: float, text: str, *, alone: bool = False
 ) -> Mapping[str, Damper]:
     """A worker of the node failed; returns all dampers, since it is measured by what the other nodes do."""
-    if text in FROM_OUTSIDE or not node:
+    if not node:
         return dampers
     damper = dampers.get(node, Damper())
     if at < damper.quarantined_until:  # at the door already: it had no chance to do better

@@ -128,7 +128,10 @@ class Failure:
     incarnation: int
     text: str  # last line of the traceback, or how the process ended
     step: int  # step it worked on, or the job's steps so far where unknown
-    raised: bool = False  # the script raised (as opposed to: was killed)
+    cause: Literal["exception", "exit", "crash", "external"]
+    """The script raised, exited with an error code, crashed or ran out of memory, or was terminated from outside."""
+    error_type: str = ""  # The name of the exception's class.
+    usage_error: bool = False  # reknit rejected the script.
     registered: bool = False
     log: str = ""
     committed: int = 0  # the job's committed steps at that moment

@@ -12,14 +12,12 @@ from collections.abc import Collection, Sequence
 
 from reknit.events import JobFinished, Member
 from reknit.services.membership.detection.signs_of_life import node_is_gone
-from reknit.services.membership.state.damping import FROM_OUTSIDE
 from reknit.services.membership.state.view import Failure, Record, Sight
 
 RETRIES = 3  # restarts after failures of the same kind without progress
 NEAR = 10  # committed steps within which failures at one step count as the same poison
 FAR = 1000  # the same where workers disagree: that may take a while
 AT_ONCE = 5.0  # seconds after which a run that was stopped at once ends even if not every process was reported gone
-_REFUSAL = "reknit.runtime.errors.UsageError: "
 _FOLLOW_UPS = frozenset(
     {
         "BrokenPipeError",
@@ -64,7 +62,7 @@ def failure_of(record: Record, alive: Collection[Member]) -> JobFinished | None:
         burst, reason = rule(seen) if seen.failures else ((), "")
         if burst:
             # the first failure that is not merely the echo of another
-            root = next((f for f in burst if _kind(f) not in _FOLLOW_UPS), burst[0])
+            root = next((f for f in burst if f.error_type not in _FOLLOW_UPS), burst[0])
             log = f" (log: {root.log})" if root.log else ""
             text = f"{root.worker}: {root.text}{log}; {reason}"
             return _finished(record, "failed", text, root_worker=root.worker)
@@ -74,7 +72,7 @@ def failure_of(record: Record, alive: Collection[Member]) -> JobFinished | None:
 def _before_the_first_step(record: Record) -> tuple[Sequence[Failure], str]:
     if record.began:
         return (), ""
-    burst = [f for f in record.failures if f.raised or (not f.registered and f.text.startswith("exit code"))]
+    burst = [f for f in record.failures if f.cause == "exception" or (not f.registered and f.cause == "exit")]
     if record.terms is None:  # nobody has asked for steps: it may be a job of leased shards
         return burst, "the script would fail there again, so it is not tried again"
     return burst, "no step was committed before, so it is not tried again"
@@ -83,14 +81,14 @@ def _before_the_first_step(record: Record) -> tuple[Sequence[Failure], str]:
 def _refused(record: Record) -> tuple[Sequence[Failure], str]:
     """What can't be trained as it is written is refused again by every worker; the first of them may only be odd."""
     last = record.failures[-1]
-    if not last.text.startswith(_REFUSAL) or any(record.ending(member) is None for member in record.members):
+    if not last.usage_error or any(record.ending(member) is None for member in record.members):
         return (), ""
     return [f for f in record.failures if f.text == last.text], "it would be refused again"
 
 
 def _again_and_again(record: Record) -> tuple[Sequence[Failure], str]:
     last = record.failures[-1]
-    if record.began or last.text in FROM_OUTSIDE:
+    if record.began or last.cause == "external":
         return (), ""
     burst = [f for f in record.failures if f.worker == last.worker and f.text == last.text]
     if len(burst) <= RETRIES:
@@ -114,7 +112,7 @@ def _poison(record: Record) -> tuple[Sequence[Failure], str]:
 
 def _by_itself(failure: Failure) -> bool:
     """True if the script has raised, or has ended its process: `sys.exit(3)`."""
-    return failure.raised or failure.text.startswith("exit code")
+    return failure.cause in ("exception", "exit")
 
 
 def _disagreement(record: Record) -> tuple[Sequence[Failure], str]:
@@ -123,20 +121,15 @@ def _disagreement(record: Record) -> tuple[Sequence[Failure], str]:
     burst = [
         f
         for f in record.failures
-        if _kind(f) == "Diverged" and f.worker == last.worker and abs(f.committed - last.committed) <= FAR
+        if f.error_type == "Diverged" and f.worker == last.worker and abs(f.committed - last.committed) <= FAR
     ]
-    if _kind(last) != "Diverged" or len(burst) <= RETRIES:
+    if last.error_type != "Diverged" or len(burst) <= RETRIES:
         return (), ""
     return burst, (
         f"the same after each of {RETRIES} restarts, so it is the script: what it does after the loop over the "
         "micro-batches must follow from what all workers share (step.loss, step.metrics, tracked state), not from a "
         "clock, a file, ring.id or a loss of its own"
     )
-
-
-def _kind(failure: Failure) -> str:
-    """Name of the error that the script raised."""
-    return failure.text.partition(":")[0].rpartition(".")[2]
 
 
 def _budget(record: Record) -> tuple[Sequence[Failure], str]:

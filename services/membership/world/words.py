@@ -55,8 +55,9 @@ def _why_died(record: Record, verdict: Verdict) -> list[str]:
         few: dict[tuple[str, str], list[str]] = {}
         for worker in dead:
             why = why_dead(verdict.dead[worker])
-            # what is said of a node is said once of all its workers
-            few.setdefault((why, "" if why.startswith("the agent of ") else worker), []).append(worker)
+            # Workers that were replaced for the same reason, such as a restart of their agent, share one clause.
+            replaced = verdict.dead[worker][0].source == "join"
+            few.setdefault((why, "" if replaced else worker), []).append(worker)
         return [f"{names(workers)} died: {why}" for (why, _), workers in few.items()]
     groups: dict[str, list[str]] = {}
     for worker in dead:
@@ -108,7 +109,7 @@ def why_promoted(before: Sequence[Member], members: Sequence[Member]) -> list[st
 
 def why_relinked(record: Record) -> str:
     """Say which link broke and who reported it."""
-    told = next((b for b in record.breaks if b.error.startswith("diverged")), None)
+    told = next((b for b in record.breaks if b.diverged), None)
     if told is not None:
         return f"{told.worker} broke the ring because bits differ ({told.error}), all live"
     first = record.breaks[0]

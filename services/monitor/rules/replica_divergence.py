@@ -67,7 +67,7 @@ def inexact(view: View, _now: float) -> Iterable[Finding]:
     """Workers whose arithmetic differs take part, as --numerics relaxed allows, or the script is not reproducible."""
     for worker, difference in view.status.inexact.items():
         reason = f"the run is not exact: {inexact_in_words(worker, difference)}"
-        hint = "without --numerics relaxed it would be refused" if "differs: " in difference else ""
+        hint = "without --numerics relaxed it would be refused" if worker else ""
         yield Finding("run-not-exact", worker or view.job, "warning", reason, hint)
 
 

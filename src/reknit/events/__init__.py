@@ -17,7 +17,6 @@ from typing import Protocol, TypeAlias
 
 from .alert import Alert, AlertSilenced, NodesAsked
 from .checkpoint import (
-    MAKES_WAY,
     CheckpointCommitted,
     CheckpointDeleted,
     CheckpointFailed,

@@ -13,6 +13,7 @@ class CheckpointRequested(Event, frozen=True, tag="checkpoint.requested"):
     reason: str = ""
     reassigned: dict[str, tuple[int, ...]] = {}
     """Worker -> chunk numbers, when a writer was lost: same id, only these chunks."""
+    final: bool = False  # The workers are about to stop or leave, and wait for this checkpoint.
 
 
 class CheckpointWritten(Event, frozen=True, tag="checkpoint.written"):
@@ -60,10 +61,6 @@ class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
     parent: str = ""
 
 
-MAKES_WAY = "the job stops before step"
-"""How the reason begins if a checkpoint that was asked for at a later step makes way for the last one."""
-
-
 class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     """A checkpoint was given up; the one before it is untouched."""
 
@@ -71,6 +68,7 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     reason: str
     step: int = -1
     worker: str = ""
+    superseded: bool = False  # The job stops before the requested step, so the final checkpoint replaces this one.
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):

@@ -45,6 +45,7 @@ class AgentLeft(Event, frozen=True, tag="node.left"):
     swept: bool = False  # its guard says it, which kills all that is left of the node
     done: bool = False
     """It had nothing more to do: the run is over, or its scripts are. Else it was asked to leave, or is lost."""
+    lost: bool = False  # Membership published this event because the agent and all its workers are unresponsive.
 
 
 class NodeHeld(Event, frozen=True, tag="node.held"):

@@ -18,6 +18,7 @@ class RingBroken(Event, frozen=True, tag="ring.broken"):
     side: Literal["previous", "next"]
     error: str = ""
     unmade: bool = False  # the link could not be made at all; False: it was made, and then it broke
+    diverged: bool = False  # The worker closed the link itself because a digest did not match.
 
 
 class RingLinked(Event, frozen=True, tag="ring.linked"):

@@ -77,6 +77,8 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     """Restart mode: the rank whose failure ended the attempt. Membership publishes one such event per attempt."""
     signature: str = ""  # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
     fatal: bool = False  # Restart mode: the failure ends the run.
+    error_type: str = ""  # Ring mode: the name of the exception's class, or empty if there was no exception.
+    usage_error: bool = False  # Ring mode: reknit rejected the script with a `UsageError`.
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):

@@ -100,9 +100,9 @@ class Plane:
     def _page_file(self) -> Path:
         return self._logs.path / PAGE_FILE
 
-    def page(self) -> str:
+    def page(self) -> tuple[str, bool]:
         """What a monitor that is kept here says of its page; see `page_of`."""
-        return page_of(self._logs) if self._services["monitor"].ours else ""
+        return page_of(self._logs) if self._services["monitor"].ours else ("", False)
 
     def use(self, endpoint: Endpoint) -> None:
         """Use a broker that somebody else keeps."""
@@ -302,10 +302,10 @@ class Plane:
             self._broker.kill()
 
 
-def page_of(folder: ControlFolder) -> str:
-    """Tell where the page of a folder's monitor is, or why it has none; empty while it has not said."""
+def page_of(folder: ControlFolder) -> tuple[str, bool]:
+    """Return a message about the dashboard, empty until the monitor has started, and whether it is available."""
     try:
         said = (folder.path / PAGE_FILE).read_text().strip()
     except OSError:
-        return ""
-    return f"page: http://{join(loopback(), int(said))}/" if said.isdecimal() else f"no page: {said}"
+        return "", False
+    return (f"page: http://{join(loopback(), int(said))}/", True) if said.isdecimal() else (f"no page: {said}", False)

@@ -102,10 +102,10 @@ class Observer:
 
     def show(self) -> None:
         """Show where the run is."""
-        page = self._plane.page()
+        page, available = self._plane.page()
         if page and page != self._page:
             self._page = page
-            self._screen.note(page, "yellow" if page.startswith("no ") else "")
+            self._screen.note(page, "" if available else "yellow")
         # Ranks write to the terminal themselves, so a live line would be mixed with their output.
         if self.status.finished is not None or self.status.mode != "ring":
             self._screen.status("")

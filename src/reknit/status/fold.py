@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 
 from reknit.checkpoint.manifest import last_checkpoint_id, run_of
 from reknit.events import (
-    MAKES_WAY,
     AgentJoined,
     AgentLeft,
     Alert,
@@ -225,7 +224,7 @@ def _saving(
         case CheckpointFailed():
             in_flight = "" if saving.in_flight == event.checkpoint else saving.in_flight
             # one that was asked for at a later step than the run stops at is followed by the last one: nothing failed
-            counts = not event.reason.startswith(MAKES_WAY)
+            counts = not event.superseded
             return dataclasses.replace(
                 saving,
                 in_flight=in_flight,

@@ -32,12 +32,12 @@ def test_a_broken_link_without_a_death_makes_a_new_generation_of_the_same_member
 
 def test_a_link_that_was_broken_because_bits_differ_waits_for_no_death() -> None:
     town = ring_of("a-0", "b-0", "c-0")
-    town.broken("b-0", "a-0", error="diverged: step 4 was computed with weights 1 there, 2 here")
+    town.broken("b-0", "a-0", error="diverged: step 4 was computed with weights 1 there, 2 here", diverged=True)
     town.broken("c-0", "b-0", error="closed by the peer")
     assert town.until(lambda: len(town.worlds) == 2) < 0.05
     assert town.members == ["a-0", "b-0", "c-0"]
     assert town.world.reason.startswith("b-0 broke the ring because bits differ (diverged: step 4 was computed with")
-    town.broken("b-0", "a-0", error="diverged: again")
+    town.broken("b-0", "a-0", error="again", diverged=True)
     assert town.until(lambda: len(town.worlds) == 3) < 0.1
     town.run(3.0)
     assert len(town.worlds) == 3

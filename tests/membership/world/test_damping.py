@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import NodeHeld, WorkerStarted
+from reknit.events import JobSubmitted, NodeHeld, WorkerExited, WorkerStarted
+from reknit.services.membership.log_fold.log_fold import read
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper, came, door, failed, hold_of, kept, quarantine_of, returned
+from reknit.services.membership.state.view import Record
 from support.membership.town import EPOCH, House, Town
 
 BAD = "exit code 1: RuntimeError: CUDA error: uncorrectable ECC error"
@@ -93,20 +95,27 @@ def test_the_next_quarantine_is_longer_until_there_was_peace() -> None:
     assert later["bad"].quarantines == 1
 
 
-@pytest.mark.parametrize("text", sorted(damping.FROM_OUTSIDE))
-def test_what_is_done_to_workers_from_outside_does_not_count(text: str) -> None:
-    dampers: damping.Mapping[str, Damper] = {}
-    for i in range(10):
-        dampers = failed(dampers, "a", float(i), text)
-    assert dampers == {}
-
-
-def test_memory_and_crashes_count() -> None:
-    for text in ("signal 9, out of memory", "signal 11", "exit code 1: ValueError: x"):
-        dampers: damping.Mapping[str, Damper] = {}
-        for i in range(3):
-            dampers = failed(dampers, "a", float(i), text)
-        assert set(door(dampers, 2.0)) == {"a"}, text
+@pytest.mark.parametrize(
+    ("code", "out_of_memory", "counts"),
+    [
+        (-1, False, False),
+        (-9, False, False),
+        (-15, False, False),
+        (-9, True, True),
+        (-11, False, True),
+        (1, False, True),
+    ],
+)
+def test_only_exits_that_are_not_external_count_against_the_node(code: int, out_of_memory: bool, counts: bool) -> None:
+    record = Record()
+    for event in (
+        JobSubmitted(run="r", script="train.py"),
+        WorkerStarted(worker="a-0", incarnation=1, node="a", pid=1),
+        WorkerExited(worker="a-0", incarnation=1, node="a", pid=1, code=code, out_of_memory=out_of_memory),
+    ):
+        record = read(record, event, seq=1)
+    assert len(record.failures) == 1
+    assert record.dampers.get("a", Damper()).failed == counts
 
 
 def test_what_fails_everywhere_is_not_the_nodes_fault() -> None:

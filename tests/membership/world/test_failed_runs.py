@@ -168,7 +168,7 @@ def test_an_error_that_is_heard_after_the_death_is_its_reason_and_counts_as_any_
     town.failed("b-0", "ValueError: boom", 5)
     town.run(0.5)
     record = town.houses[0].view.record
-    assert [(f.worker, f.text, f.raised) for f in record.failures] == [("b-0", "ValueError: boom", True)]
+    assert [(f.worker, f.text, f.cause) for f in record.failures] == [("b-0", "ValueError: boom", "exception")]
     assert record.endings[("b-0", 1)].evidence.detail == "its script raised ValueError: boom"
     assert record.restarts == 1
 

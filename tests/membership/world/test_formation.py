@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, JobFinished, TargetsSet
-from reknit.services.membership.log_fold.log_fold import LOST
 from support.membership.town import TERMS, House, Town
 
 
@@ -341,7 +340,7 @@ def test_what_is_said_of_an_agent_that_is_gone_does_not_hit_its_successor(agent_
         town.node("b")
     town.register("b-0", incarnation=2)
     town.run(3.0)
-    town.say(AgentLeft(node="b", reason=LOST, arrival=arrival))
+    town.say(AgentLeft(node="b", arrival=arrival, lost=True))
     town.run(3.0)
     assert town.members == ["a-0", "b-0"]
     assert not town.houses[0].view.record.nodes["b"].left

@@ -215,7 +215,9 @@ class Townsfolk:
             self.later(exit_after, lambda: self.say(exited) and None)
 
     def failed(self, worker: str, error: str = "ValueError: boom", step: int = 0) -> None:
+        """Fail a worker with an exception, given as the last line of its traceback."""
         body = self.bodies[worker]
+        error_type = error.partition(":")[0].rpartition(".")[2]
         self.say(
             WorkerFailed(
                 worker=worker,
@@ -223,6 +225,8 @@ class Townsfolk:
                 error=error,
                 traceback=f"Traceback:\n  x\n{error}\n",
                 step=step,
+                error_type=error_type,
+                usage_error=error_type == "UsageError",
             )
         )
         self.exited(worker, code=1)
@@ -256,7 +260,14 @@ class Townsfolk:
         )
 
     def broken(
-        self, worker: str, peer: str, generation: int | None = None, error: str = "reset", *, unmade: bool = False
+        self,
+        worker: str,
+        peer: str,
+        generation: int | None = None,
+        error: str = "reset",
+        *,
+        unmade: bool = False,
+        diverged: bool = False,
     ) -> None:
         self.say(
             RingBroken(
@@ -268,6 +279,7 @@ class Townsfolk:
                 side="next",
                 error=error,
                 unmade=unmade,
+                diverged=diverged,
             )
         )
 

@@ -39,7 +39,7 @@ def test_a_flipped_bit_in_the_weights_of_one_of_three(heal, calm, moment, victim
     assert told.step in found
     assert told.observer != victim
     assert told.digest != told.right
-    assert any("diverged" in b.error for b in ring.told(RingBroken))
+    assert any(b.diverged for b in ring.told(RingBroken))
 
 
 @pytest.mark.parametrize("victim", "abc")
@@ -118,7 +118,7 @@ def test_a_result_that_arrives_other_than_it_was_sent_is_not_committed(heal, cal
         Reduction._receive = was
     assert spoilt == [3]
     assert ring.told(WorkerDiverged) == []  # nobody holds wrong bits: it was not taken
-    assert any("diverged: the result of step 3 arrived here" in b.error for b in ring.told(RingBroken))
+    assert any(b.diverged and "the result of step 3 arrived here" in b.error for b in ring.told(RingBroken))
 
 
 def test_of_two_the_one_that_saw_its_own_weights_change_learns(heal, calm):

@@ -275,6 +275,6 @@ def test_a_wrong_result_on_one_worker_is_found_at_the_next_step_and_healed(rings
     rings.world(names)
     wait_until(lambda: any(type(e).__name__ == "RingBroken" for w in rings.workers.values() for e in w.outlet.events))
     told = [e for w in rings.workers.values() for e in w.outlet.events if type(e).__name__ == "RingBroken"]
-    assert any("diverged" in e.error for e in told)
+    assert any(e.diverged for e in told)
     rings.world(names)
     assert set(rings.finish(names)) == {calm}

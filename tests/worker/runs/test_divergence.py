@@ -164,7 +164,7 @@ def test_bits_of_one_of_three_flip_again_and_again(place: Place, calm: str) -> N
                 "the node is suspected",
             )
             assert not job.told(WorkerFailed)
-            assert any("diverged" in b.error for b in job.told(RingBroken))
+            assert any(b.diverged for b in job.told(RingBroken))
             place.open("gate")
             assert await asyncio.to_thread(run.wait, 120.0) == 0, run.shown
         finally:

@@ -108,9 +108,9 @@ def _background(folder: ControlFolder, host: str, wanted: ControlSettings) -> in
             endpoint = folder.endpoint()
             kept = (*SERVICES, STANDBY) if wanted.standby else SERVICES
             output.note(f"up: broker {endpoint.url if endpoint else '?'}, {', '.join(kept)}")
-            page = page_of(folder)
+            page, available = page_of(folder)
             if page:
-                (output.warn if page.startswith("no ") else output.note)(page)
+                (output.note if available else output.warn)(page)
             return 0
         if process.poll() is not None:
             said = log.read_bytes()[start:].decode(errors="replace").strip()
