@@ -20,9 +20,11 @@ import dataclasses
 import json
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
-from reknit.simulation.measure import Order, measure
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+from support.simulation.measure import Order, measure
 
 WHOLE_CUT = 1.8
 """Seconds until all of the dead are out, in one change."""

@@ -15,7 +15,7 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 def test_every_file_of_the_code_that_a_page_names_is_there(page: Path) -> None:
     named = set(
         re.findall(
-            r"`((?:core|cli|gossip|simulation|services|worker|tests|bench|infra|examples)/[\w/.-]+\.py)`",
+            r"`((?:core|cli|gossip|services|worker|tests|bench|infra|examples)/[\w/.-]+\.py)`",
             page.read_text(),
         )
     )

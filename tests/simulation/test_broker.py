@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 
 from reknit.events import AgentLeft, NodePulse, WorldChanged
-from reknit.simulation.clock import Clock
-from reknit.simulation.network import Network
-from reknit.simulation.processes.broker import Broker, Entry
-from reknit.simulation.processes.broker_connection import Link
+from support.simulation.clock import Clock
+from support.simulation.network import Network
+from support.simulation.processes.broker import Broker, Entry
+from support.simulation.processes.broker_connection import Link
 
 
 class Bench:

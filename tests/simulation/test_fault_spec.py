@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from pathlib import Path
 
 import pytest
 
 from reknit.events import NodeHeld
 from reknit.gossip.preset import TRAIN, Preset
 from reknit.services.membership.detection.failure_batching import LONGEST_BURST
-from reknit.simulation.cluster import Cluster
-from reknit.simulation.fault_spec import VERBS, parse
-from reknit.simulation.invariants import Invariants
-from reknit.simulation.scenario import Outcome, Scenario, play
+from support.simulation.cluster import Cluster
+from support.simulation.fault_spec import parse
+from support.simulation.invariants import Invariants
+from support.simulation.scenario import Outcome, Scenario, play
 
 SEED = 11
 
@@ -103,21 +102,6 @@ def test_a_line_that_makes_no_sense_is_refused_by_name() -> None:
     }.items():
         with pytest.raises(ValueError, match=reason.replace("|", r"\|")):
             Scenario.parse(line) if line.startswith("nodes") else parse(line)
-
-
-def docs() -> str:
-    """Return the language as a Markdown table."""
-    rows = [("line", "what happens"), ("---", "---")]
-    for name, verb in VERBS.items():
-        lasts = " for SECONDS" if verb.lasts else ""
-        rows.append((f"`at SECONDS {' '.join([name, *verb.words])}{lasts}`".replace("|", "\\|"), verb.means))
-    return "\n".join("| " + " | ".join(row) + " |" for row in rows) + "\n"
-
-
-def test_the_language_is_told_as_a_table() -> None:
-    assert all(f" {verb}" in docs() for verb in VERBS)
-    page = Path(__file__).parents[2] / "docs" / "simulation.md"
-    assert docs() in page.read_text(), f"docs/simulation.md lacks the table; it should have\n{docs()}"
 
 
 def test_a_node_that_comes_and_goes_is_kept_out_for_a_while_and_then_let_in() -> None:

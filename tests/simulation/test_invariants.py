@@ -15,10 +15,10 @@ from reknit.launcher.broker.nats_server import MAX_PAYLOAD
 from reknit.service_runner.reducer_types import Decision, Out, Tick, Told
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
-from reknit.simulation import invariants as invariants_of
-from reknit.simulation.cluster import Cluster
-from reknit.simulation.invariants import Invariants
-from reknit.simulation.scenario import Scenario, play
+from support.simulation import invariants as invariants_of
+from support.simulation.cluster import Cluster
+from support.simulation.invariants import Invariants
+from support.simulation.scenario import Scenario, play
 
 CRASH = Scenario.parse("nodes 12\nat 3 crash 2 power")
 Twist = Callable[[View, Out], Out | None]

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from reknit.simulation.fault_spec import VERBS
-from reknit.simulation.scenario import Outcome, Scenario, draw, play
+from support.simulation.fault_spec import VERBS
+from support.simulation.scenario import Outcome, Scenario, draw, play
 
 FEW = (1, 4, 13, 24, 37)
 """Seeds of the default run: between them partitions, outages of the broker, starved nodes, a failover, a flip-flop."""
@@ -46,11 +46,12 @@ def test_a_seed_replays_to_the_letter_and_another_does_not() -> None:
 
 def test_a_seed_replays_in_another_process_whatever_its_hashes_are() -> None:
     """Sets of strings come in another order in every process; nothing may depend on it."""
-    command = [sys.executable, "-m", "reknit.simulation", "--draw", "--seed", "4", "--nodes", "20"]
+    program = "from support.simulation.scenario import draw, play; print(play(draw(4, nodes=20), 4).digest)"
+    command = [sys.executable, "-c", program]
     printed = [
         subprocess.run(
             command,
-            env={**os.environ, "PYTHONHASHSEED": hashes},
+            env={**os.environ, "PYTHONHASHSEED": hashes, "PYTHONPATH": os.pathsep.join(sys.path)},
             capture_output=True,
             text=True,
             check=True,
@@ -59,7 +60,7 @@ def test_a_seed_replays_in_another_process_whatever_its_hashes_are() -> None:
         for hashes in ("1", "2")
     ]
     assert printed[0] == printed[1]
-    assert "trace" in printed[0]
+    assert printed[0].strip()
 
 
 def test_what_is_drawn_can_be_written_down_and_read_again() -> None:

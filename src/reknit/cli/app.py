@@ -45,7 +45,6 @@ _VERBS = {
     "doctor": "cluster",
     "config": "cluster",
     "chaos": "jobs",
-    "sim": "cluster",
 }
 """Verb -> its folder in `commands`, in the order of the help."""
 

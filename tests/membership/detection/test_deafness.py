@@ -146,8 +146,8 @@ def test_a_pause_of_our_own_process_evicts_nobody() -> None:
     for body in town.bodies.values():
         body.phase = "reduce"
     house = town.houses[0]
-    town.now += 20.0
-    town._next_tick = town._next_beat = town.now + 1.0
+    town.suspend(21.0)
+    town.run(20.0)
     for _ in range(3):
         town._tell(house, Tick())
     town.run(5.0)

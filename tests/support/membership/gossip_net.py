@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -15,6 +14,8 @@ from reknit.gossip.members.roster_and_observer_rings import Roster, shared
 from reknit.gossip.members.rumour import Rumour
 from reknit.gossip.packets.message import Packet
 from reknit.gossip.preset import TRAIN, Preset
+from support.simulation.clock import Clock
+from support.simulation.network import Network
 
 PORT = 7000
 
@@ -40,7 +41,6 @@ class Net:
     seed: int = 0
     preset: Preset = TRAIN
     loss: float = 0.0
-    now: float = 0.0
     nodes: dict[str, Gossip] = field(default_factory=dict)
     happened: list[tuple[float, str, Happening]] = field(default_factory=list)
     passes: Callable[[str, str], bool] = lambda _a, _b: True
@@ -50,9 +50,14 @@ class Net:
 
     def __post_init__(self) -> None:
         self._chance = random.Random(self.seed)
-        self._queue: list[tuple[float, int, str, Packet | None, str]] = []
-        self._count = 0
+        self._clock = Clock()
+        self._network = Network(self._chance)
+        self._network.loss = self.loss
         self._wakes: dict[str, float] = {}
+
+    @property
+    def now(self) -> float:
+        return self._clock.now
 
     def add(self, name: str, *, epoch: int = 1, known: Roster | None = None, seeds: Iterable[str] = ()) -> Gossip:
         """Start a node."""
@@ -79,24 +84,7 @@ class Net:
 
     def run(self, seconds: float) -> None:
         """Let time pass."""
-        until = self.now + seconds
-        while self._queue and self._queue[0][0] <= until:
-            self.now, _, name, packet, of = heapq.heappop(self._queue)
-            node = self.nodes.get(name)
-            if node is None:
-                continue
-            if name in self.stopped:
-                if packet is None:  # its timers wait; packets to it are lost
-                    self._wake(name, self.now + 0.05)
-                continue
-            if packet is None and self._wakes.get(name) != self.now:
-                continue  # it was put off or brought forward since
-            if packet is not None:
-                node.on_packet(self.now, packet, address(of))
-            elif node.due() <= self.now + 1e-9:
-                node.on_timer(self.now)
-            self._flush(name)
-        self.now = until
+        self._clock.run(self.now + seconds)
 
     def until(self, true: Callable[[], bool], most: float = 120.0) -> float:
         """Let time pass until something holds; returns how long that took, fails if it takes longer than that."""
@@ -125,18 +113,28 @@ class Net:
         node = self.nodes[name]
         for (to, _), packet in node.transmit():
             self.sent += 1
-            if self.passes(name, to) and self._chance.random() >= self.loss:
-                self._push(self.now + 0.001 + 0.002 * self._chance.random(), to, packet, name)
+            if self.passes(name, to):
+                for delay in self._network.datagram(0, 0):  # All paths are alike; `passes` does the partitioning.
+                    self._clock.after(delay, self._deliver, to, packet, name)
         self.happened += [(self.now, name, h) for h in node.happened()]
         self._wake(name, max(node.due(), self.now))
 
     def _wake(self, name: str, at: float) -> None:
         if self._wakes.get(name) != at or at == self.now:
             self._wakes[name] = at
-            self._push(at, name, None, "")
+            self._clock.at(at, self._on_timer, name)
 
-    def _push(self, at: float, to: str, packet: Packet | None, of: str) -> None:
-        if at == float("inf"):
+    def _deliver(self, name: str, packet: Packet, sender: str) -> None:
+        if name in self.nodes and name not in self.stopped:
+            self.nodes[name].on_packet(self.now, packet, address(sender))
+            self._flush(name)
+
+    def _on_timer(self, name: str) -> None:
+        if name not in self.nodes:
             return
-        self._count += 1
-        heapq.heappush(self._queue, (at, self._count, to, packet, of))
+        if name in self.stopped:
+            self._wake(name, self.now + 0.05)
+        elif self._wakes.get(name) == self.now:  # Otherwise the timer has been rescheduled.
+            if self.nodes[name].due() <= self.now + 1e-9:
+                self.nodes[name].on_timer(self.now)
+            self._flush(name)

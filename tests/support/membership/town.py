@@ -7,8 +7,6 @@ time pass: ticks at 10 Hz, early ticks that a reducer asks for, heartbeats at 4 
 from __future__ import annotations
 
 import dataclasses
-import heapq
-import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +26,7 @@ from reknit.service_runner.service import Disconnected, Out, Tick, Told
 from reknit.services.membership.decide import Dial, decide
 from reknit.services.membership.state.view import View
 from support.membership.townsfolk import TERMS, Body, Townsfolk
+from support.simulation.clock import Clock
 
 __all__ = ["JOB", "TERMS", "Body", "House", "Town"]
 
@@ -49,7 +48,8 @@ class Town(Townsfolk):
 
     def __init__(self, houses: int = 1, **spec: Any) -> None:
         super().__init__()
-        self.now = 1000.0
+        self._clock = Clock()
+        self._clock.run(1000.0)
         self.log: list[tuple[int, Event, str]] = []
         self.epoch = EPOCH
         self.stored: list[float] = []
@@ -76,10 +76,9 @@ class Town(Townsfolk):
         self.stories: list[tuple[str, Opening | None]] = []
         """Of each world, the trace that it is told in: one that goes on, or one that begins with it."""
         self._worlds: list[WorldChanged] = []
-        self._events: list[tuple[float, int, Callable[[], None]]] = []
-        self._order = itertools.count(1)
-        self._next_tick = self.now
-        self._next_beat = self.now + 0.05
+        self._suspended_until = 0.0
+        self._clock.after(0.0, self._every, 0.1, self._tick)
+        self._clock.after(0.05, self._every, 0.25, self._beat)
         if spec.pop("submit", True):
             self.submit(**spec)
 
@@ -119,20 +118,20 @@ class Town(Townsfolk):
 
     # ---------------------------------------------------------------------------------------------------------- time
 
+    @property
+    def now(self) -> float:
+        return self._clock.now
+
+    def suspend(self, seconds: float) -> None:
+        """Deliver no ticks or heartbeats for this long, as if the services' processes were stopped."""
+        self._suspended_until = self.now + seconds
+
     def later(self, seconds: float, call: Callable[[], None]) -> None:
-        heapq.heappush(self._events, (self.now + seconds, next(self._order), call))
+        self._clock.after(seconds, call)
 
     def run(self, seconds: float) -> None:
         """Let time pass."""
-        until = self.now + seconds
-        while True:
-            alarms = [h.alarm for h in self.houses if h.alarm is not None]
-            at = min([self._next_tick, self._next_beat, *alarms, *(e[0] for e in self._events[:1])])
-            if at > until:
-                break
-            self.now = max(self.now, at)
-            self._step()
-        self.now = until
+        self._clock.run(self.now + seconds)
 
     def until(self, holds: Callable[[], bool], limit: float = 30.0) -> float:
         """Let time pass until it holds; return the seconds it took."""
@@ -142,20 +141,19 @@ class Town(Townsfolk):
             self.run(0.001)
         return self.now - begin
 
-    def _step(self) -> None:
-        while self._events and self._events[0][0] <= self.now:
-            heapq.heappop(self._events)[2]()
-        if self._next_beat <= self.now:
-            self._next_beat += 0.25
-            self._beat()
+    def _every(self, seconds: float, call: Callable[[], None]) -> None:
+        self._clock.after(seconds, self._every, seconds, call)
+        if self.now >= self._suspended_until:
+            call()
+
+    def _tick(self) -> None:
         for house in self.houses:
-            if house.alarm is not None and house.alarm <= self.now:
-                house.alarm = None
-                self._tell(house, Tick())
-        if self._next_tick <= self.now:
-            self._next_tick += 0.1
-            for house in self.houses:
-                self._tell(house, Tick())
+            self._tell(house, Tick())
+
+    def _on_alarm(self, house: House) -> None:
+        if house.alarm == self.now and any(house is running for running in self.houses):
+            house.alarm = None
+            self._tell(house, Tick())
 
     def _beat(self) -> None:
         if self.muted:
@@ -220,7 +218,9 @@ class Town(Townsfolk):
             self.reasons.append(decision.reason)
         if decision.wake is not None:
             at = self.now + decision.wake
-            house.alarm = at if house.alarm is None else min(at, house.alarm)
+            if house.alarm is None or at < house.alarm:
+                house.alarm = at
+                self._clock.at(at, self._on_alarm, house)
         for out in decision.out:
             self.later(0.001, lambda out=out: self._publish(out))
         for dial in decision.do:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from reknit.events import Event, NodePulse, WorkerPulse, kind_of
-from reknit.simulation.clock import Clock
-from reknit.simulation.network import Network
+from support.simulation.clock import Clock
+from support.simulation.network import Network
 
 from .broker_connection import Link, Post
 from .log_entry import Answer, Entry

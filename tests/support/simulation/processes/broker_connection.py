@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
 from reknit.events import Event, NodePulse, WorkerPulse
-from reknit.simulation.clock import Clock
-from reknit.simulation.network import NEAR, RETRANSMIT, Network
+from support.simulation.clock import Clock
+from support.simulation.network import NEAR, RETRANSMIT, Network
 
 from .log_entry import Answer, Entry
 

@@ -19,7 +19,7 @@ from reknit.gossip.identity import Self
 from reknit.gossip.members.roster_and_observer_rings import Roster
 from reknit.gossip.packets.message import Packet
 from reknit.gossip.preset import Preset
-from reknit.simulation.clock import Clock
+from support.simulation.clock import Clock
 
 from .broker import Broker
 from .broker_connection import Link

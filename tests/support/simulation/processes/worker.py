@@ -9,7 +9,7 @@ import random
 from typing import Literal, Protocol
 
 from reknit.events import RingBroken, Terms, WorkerCaughtUp, WorkerPulse, WorkerRegistered, WorldChanged
-from reknit.simulation.clock import Clock
+from support.simulation.clock import Clock
 
 from .broker import Broker
 from .broker_connection import Link

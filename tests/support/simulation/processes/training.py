@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from reknit.events import StepsCommitted, WorldChanged
-from reknit.simulation.clock import Clock
+from support.simulation.clock import Clock
 
 from .log_entry import Entry
 
