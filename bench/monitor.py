@@ -99,7 +99,9 @@ FAULTS = {
     "straggler": Fault(trouble("slow"), 30.0),
     "memory-growth": Fault(trouble("leak"), 60.0),
     "no-progress": Fault(trouble("hang"), 30.0),
-    "node-silent": Fault(lambda s: s.signal_agent(signal.SIGSTOP), 25.0, lambda s: s.signal_agent(signal.SIGCONT)),
+    "heartbeats-missed": Fault(
+        lambda s: s.signal_agent(signal.SIGSTOP), 25.0, lambda s: s.signal_agent(signal.SIGCONT)
+    ),
     "straggler-worsens": Fault(trouble("slower"), 150.0),
     "loss-not-finite": Fault(lambda stage: stage.say(f"all nan {stage.step() + 100}"), 30.0),
 }

@@ -7,8 +7,6 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="reknit"}', values: "1x60" }
-      - { series: 'reknit_job_state{job_name="digits",state="running"}', values: "1x60" }
-      - { series: 'reknit_steps_total{job_name="digits"}', values: "0+100x60" }
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="0.512"}', values: "0+0x60" }
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="1.024"}', values: "0+100x60" }
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="+Inf"}', values: "0+100x60" }
@@ -16,7 +14,6 @@ tests:
       - { series: 'reknit_worker_failures_total{job_name="digits",cause="signal"}', values: "0x30 1x30" }
     alert_rule_test:
       - { eval_time: 50m, alertname: ReknitMonitorDown, exp_alerts: [] }
-      - { eval_time: 50m, alertname: ReknitNoProgress, exp_alerts: [] }
       - { eval_time: 50m, alertname: ReknitAlert, exp_alerts: [] }
       - { eval_time: 50m, alertname: ReknitWorkersFailOften, exp_alerts: [] }
       - { eval_time: 50m, alertname: ReknitSlowSteps, exp_alerts: [] }
@@ -35,16 +32,9 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="reknit"}', values: "1x120" }
-      - { series: 'reknit_job_state{job_name="digits",state="degraded"}', values: "1x120" }
-      - { series: 'reknit_steps_total{job_name="digits"}', values: "0+10x60 600x60" }
       - { series: 'reknit_worker_failures_total{job_name="digits",cause="signal"}', values: "0+1x120" }
       - { series: 'reknit_alerts{job_name="digits",alert="no-progress",severity="critical"}', values: "0x60 1x60" }
     alert_rule_test:
-      - eval_time: 100m
-        alertname: ReknitNoProgress
-        exp_alerts:
-          - exp_labels: { job_name: digits, state: degraded, severity: critical }
-            exp_annotations: { summary: Job digits has committed no step for 10 minutes. }
       - eval_time: 100m
         alertname: ReknitAlert
         exp_alerts:

@@ -29,22 +29,6 @@ groups:
         annotations:
           summary: "The store of broker {{ $labels.name }} is 90 % full: when it is, no world can change."
 
-      - alert: ReknitNoProgress
-        expr: >-
-          reknit_job_state{state=~"running|degraded"} == 1
-          and on (job_name) increase(reknit_steps_total[10m]) == 0
-        for: 5m
-        labels: { severity: critical }
-        annotations:
-          summary: "Job {{ $labels.job_name }} has committed no step for 10 minutes."
-
-      - alert: ReknitPaused
-        expr: reknit_job_state{state="paused"} == 1
-        for: 5m
-        labels: { severity: critical }
-        annotations:
-          summary: "Job {{ $labels.job_name }} waits for nodes: `reknit world --job {{ $labels.job_name }}` says for what."
-
       - alert: ReknitWorkersFailOften
         expr: sum by (job_name) (increase(reknit_worker_failures_total[1h])) > 10
         labels: { severity: warning }

@@ -32,7 +32,7 @@ from reknit.service_runner.reducer_types import Decision, Disconnected, Opening,
 from . import restart_mode
 from .detection.failure_batching import BURST, CHECK_WAIT, LONGEST_BURST, SETTLE, UNSTABLE_WAIT, relink_wait, removable
 from .detection.failure_detector import Verdict, judge
-from .detection.signs_of_life import disconnected, hear, is_cut_off, is_silent, node_is_gone, notice, told_of
+from .detection.signs_of_life import disconnected, hear, is_cut_off, is_silent, node_is_gone, notice, report_in, told_of
 from .log_fold.log_fold import read
 from .state import trace_of_change
 from .state.damping import Kept
@@ -53,6 +53,7 @@ RING_DIAL = 0.005
 NEARLY = 0.02  # seconds until the next look at one who is about to be found dead
 LOST_AFTER = 60.0
 """Seconds of an agent's silence after which its node, if none of its processes lives, is said to have left."""
+HEARTBEAT_BATCH = 256  # The maximum number of heartbeats that are applied together.
 DIAL_AGAIN = 1.0  # seconds between two checks of the same worker
 DIALS = (0.0, 0.004, 0.006, 0.009, 0.014, 0.02, 0.03, 0.045, 0.07, 0.1, 0.15)
 """Seconds before each try of a check: a dying process may still listen for a moment after its connection ended."""
@@ -86,9 +87,13 @@ def decide(view: View, told: Told) -> Decision[View]:
     """Take one input."""
     what = told.event
     if isinstance(what, WorkerPulse | NodePulse):
-        sight = hear(view.record, view.sight, what, told.now)
-        news = isinstance(what, NodePulse) and told_of(view.sight, what.node) != told_of(sight, what.node)
-        return Decision(dataclasses.replace(view, sight=sight), wake=DRAIN if news else None)
+        # A changed reachability report needs a prompt decision. Other heartbeats wait for the next tick or event.
+        changed = isinstance(what, NodePulse) and told_of(view.sight, what.node) != report_in(what)
+        view = dataclasses.replace(view, pending_heartbeats=(*view.pending_heartbeats, (what, told.now)))
+        if changed or len(view.pending_heartbeats) >= HEARTBEAT_BATCH:
+            view = _apply_heartbeats(view)
+        return Decision(view, wake=DRAIN if changed else None)
+    view = _apply_heartbeats(view)
     if isinstance(what, Tick):
         if told.at:
             view = dataclasses.replace(view, sight=dataclasses.replace(view.sight, ahead=told.at - told.now))
@@ -98,6 +103,14 @@ def decide(view: View, told: Told) -> Decision[View]:
         view, dials = _dial(dataclasses.replace(view, sight=sight), lives, told.now, urgent=True)
         return Decision(view, do=dials, wake=DRAIN if lives else None)
     return _absorb(view, what, told)
+
+
+def _apply_heartbeats(view: View) -> View:
+    if not view.pending_heartbeats:
+        return view
+    return dataclasses.replace(
+        view, sight=hear(view.record, view.sight, view.pending_heartbeats), pending_heartbeats=()
+    )
 
 
 def _absorb(view: View, event: Event, told: Told) -> Decision[View]:

@@ -171,7 +171,7 @@ def test_of_two_halves_that_both_reach_the_log_one_goes_on(run: Training) -> Non
         assert set(world["apart"]) == out
         assert "no order of the ring avoids the links that cannot be made" in world["reason"]
         for worker in out:
-            run.event("monitor.alert", at, alert="ring-split", subject=worker, state="raised")
+            run.event("monitor.alert", at, alert="worker-lost", severity="warning", subject=worker, state="raised")
         run.goes_on(stay, 50)
         assert set(run.ring()) == stay
         away = [s for s in run.steps() if s.worker in out and s.generation >= world["generation"]]
@@ -184,7 +184,7 @@ def test_of_two_halves_that_both_reach_the_log_one_goes_on(run: Training) -> Non
     record("split of the ring alone, after it is over", run.now() - healed, level="hosts")
     assert {w: run.worker(w) for w in run.everybody} == pids, "a process was started anew"
     for worker in out:
-        run.event("monitor.alert", at, alert="ring-split", subject=worker, state="cleared")
+        run.event("monitor.alert", at, alert="worker-lost", subject=worker, state="cleared")
 
 
 @pytest.mark.slow

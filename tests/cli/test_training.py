@@ -312,7 +312,7 @@ def test_a_script_that_fails_alike_every_time_is_told_once_and_no_node_is_blamed
     assert "then:" not in end
     assert "nobody listens at" not in run.shown, "the script's own error is the reason"
     assert "step 5 fails again and again: the script or its data is to blame" in end
-    assert "node-held" not in run.shown
+    assert "node-quarantined" not in run.shown
     kinds = {row["event"]["kind"] for row in place.json("events", "--job", "t")}
     assert "node.held" not in kinds
     said = [line for line in live.splitlines() if "waiting for" in line]

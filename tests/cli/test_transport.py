@@ -7,8 +7,6 @@ import sys
 
 import pytest
 
-from reknit.launcher.preflight import check_transport
-from reknit.runtime.errors import UsageError
 from support.launchers import Place
 
 SCRIPT = "print('it runs', flush=True)\n"
@@ -30,18 +28,6 @@ def test_nccl_without_a_gpu_begins_nothing(place: Place) -> None:
     assert "it runs" not in run.shown
     assert "there is no job 'j'" in place.call("status", "--job", "j", code=2).shown, "nothing has begun"
     place.nothing_left()
-
-
-def test_gloo_is_refused_with_what_to_use(place: Place) -> None:
-    run = place.call("run", "--transport", "gloo", str(place.script("s.py", SCRIPT)), code=2)
-    assert "transport gloo is gone: use tcp, which does the same 1.5 to 11 times as fast" in run.shown
-    assert "it runs" not in run.shown
-
-
-async def test_a_job_that_an_older_version_runs_over_gloo_is_not_joined() -> None:
-    with pytest.raises(UsageError, match="node n cannot take part: there is no transport 'gloo'") as caught:
-        await check_transport("gloo", "n")
-    assert "tcp does what gloo did" in caught.value.hint
 
 
 @pytest.mark.usefixtures("without_gpu")

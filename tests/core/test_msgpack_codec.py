@@ -61,7 +61,6 @@ def test_any_bytes_decode_or_are_a_wire_error(data: bytes) -> None:
         ({"members": [{"worker": "w"}]}, r"missing required field `incarnation` - at `\$\.members\[0\]`"),
         ({"evidence": [{"about": "w", "source": "gut feeling", "observer": "x"}]}, r"\$\.evidence\[0\]\.source"),
         ({"status": "great"}, r"\$\.status"),
-        ({"targets": {"n1": 1.5}}, r"\$\.targets\[\.\.\.\]"),
         ({"removed": [1]}, r"\$\.removed\[0\]"),
         ({"members": None}, r"\$\.members"),
         ({"kind": "world.ended"}, r"Invalid value 'world\.ended' - at `\$\.kind`"),

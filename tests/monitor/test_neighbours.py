@@ -20,7 +20,7 @@ def job() -> Watched:
 
 
 def told(found: Watched) -> list[tuple[str, str, str]]:
-    return [t for t in found.told("warning") if t[0] in ("node-out-of-reach", "node-sick")]
+    return [t for t in found.told("warning") if t[0] == "node-unreachable"]
 
 
 def test_one_whom_enough_neighbours_miss_is_said_and_says_so_when_it_is_over() -> None:
@@ -29,11 +29,11 @@ def test_one_whom_enough_neighbours_miss_is_said_and_says_so_when_it_is_over() -
     found.beat(4)
     assert told(found) == []
     found.beat(4)
-    assert told(found) == [("node-out-of-reach", "w3", "raised")]
-    assert "it stays" in found.alert("node-out-of-reach").reason
+    assert told(found) == [("node-unreachable", "w3", "raised")]
+    assert "not evicted" in found.alert("node-unreachable").reason
     found.misses = {}
     found.beat(4)
-    assert told(found)[1:] == [("node-out-of-reach", "w3", "cleared")]
+    assert told(found)[1:] == [("node-unreachable", "w3", "cleared")]
 
 
 def test_one_neighbour_alone_says_nothing() -> None:
@@ -54,4 +54,4 @@ def test_one_that_reaches_nobody_is_said() -> None:
     found = job()
     found.sick = {"w2"}
     found.beat(8)
-    assert told(found) == [("node-sick", "w2", "raised")]
+    assert told(found) == [("node-unreachable", "w2", "raised")]

@@ -115,7 +115,7 @@ def notices(*alerts: tuple[str, str, str, str]) -> list[Notice]:
 
 LOST = notices(
     ("worker-lost", "n-0", "raised", "info"),
-    ("node-silent", "n", "raised", "warning"),
+    ("heartbeats-missed", "n", "raised", "warning"),
     ("worker-lost", "n-1", "raised", "info"),
     ("straggler", "m-0", "cleared", "warning"),
 )
@@ -123,11 +123,11 @@ LOST = notices(
 
 def test_a_chat_gets_one_message_with_a_line_for_each_kind() -> None:
     body = formats.slack(LOST)
-    assert body["text"] == "job digits: node-silent (warning) and 2 more alerts"
+    assert body["text"] == "job digits: heartbeats-missed (warning) and 2 more alerts"
     titles = [(a["title"], a["color"]) for a in body["attachments"]]
     assert titles == [
         ("worker-lost (info)", "#5b7fa6"),
-        ("node-silent (warning)", "warning"),
+        ("heartbeats-missed (warning)", "warning"),
         ("straggler is over", "good"),
     ]
     assert body["attachments"][0]["text"] == "n-0 &lt;died&gt; &amp; left (and 1 more: n-1)\n_look_"

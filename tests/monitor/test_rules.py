@@ -65,12 +65,12 @@ def test_a_node_that_is_kept_out_is_told_until_the_time_is_over() -> None:
     reason = "it came back 4 times, the last time too soon: held down for 12 s"
     job.publish(NodeHeld(node="w2", run="r1", cause="flapping", until=until, seconds=12.0, count=4, reason=reason))
     job.beat(1)
-    assert job.told("warning") == [("node-held", "w2", "raised")]
-    assert job.alert("node-held").reason == f"w2: {reason}"
+    assert job.told("warning") == [("node-quarantined", "w2", "raised")]
+    assert job.alert("node-quarantined").reason == f"w2: {reason}"
     job.beat(10)
     assert len(job.told("warning")) == 1
     job.beat(10)
-    assert job.told("warning")[-1] == ("node-held", "w2", "cleared")
+    assert job.told("warning")[-1] == ("node-quarantined", "w2", "cleared")
 
 
 @pytest.mark.parametrize("beside", [True, False])
@@ -118,11 +118,11 @@ def test_who_is_put_out_because_the_ring_is_split_is_told_until_it_is_back() -> 
     job.beat(5)
     reason = "no order of the ring avoids the links that cannot be made: w3-0 and w4-0 are put out"
     job.change("w1-0", "w2-0", removed=("w3-0", "w4-0"), apart=("w3-0", "w4-0"), reason=reason)
-    assert {a[1] for a in job.told("warning") if a[0] == "ring-split"} == {"w3-0", "w4-0"}
-    assert reason in job.alert("ring-split").reason
+    assert {a[1] for a in job.told("warning") if a[0] == "worker-lost"} == {"w3-0", "w4-0"}
+    assert reason in job.alert("worker-lost").reason
     job.beat(5)
     job.change("w1-0", "w2-0", "w3-0", "w4-0", added=("w3-0", "w4-0"))
-    assert {a[1] for a in job.told() if a[0] == "ring-split" and a[2] == "cleared"} == {"w3-0", "w4-0"}
+    assert {a[1] for a in job.told() if a[0] == "worker-lost" and a[2] == "cleared"} == {"w3-0", "w4-0"}
 
 
 def test_a_worker_that_leaves_politely_is_not_lost() -> None:
@@ -152,9 +152,9 @@ def test_a_change_of_the_world_is_over_with_the_first_step_and_a_long_one_is_a_w
     job.beat(9, steps=0)
     assert job.told("warning") == []
     job.beat(3, steps=0)
-    assert job.told("warning") == [("not-mended", "j", "raised")]
+    assert job.told("warning") == [("recovery-stalled", "j", "raised")]
     job.beat(1)
-    assert job.told("warning")[-1] == ("not-mended", "j", "cleared")
+    assert job.told("warning")[-1] == ("recovery-stalled", "j", "cleared")
 
 
 def test_below_the_minimum_is_critical_and_over_when_it_runs() -> None:
@@ -264,35 +264,41 @@ def test_fast_steps_with_checkpoints_that_keep_coming_are_not_overdue() -> None:
     assert job.told() == []
 
 
-def test_one_silent_worker_is_late_first_and_silent_later() -> None:
+def test_missed_heartbeats_of_a_worker_raise_one_alert() -> None:
     job = Watched("w1-0", "w2-0")
     job.beat(5)
-    job.beat(2.5, silent=("w2-0",))
+    job.beat(9.5, silent=("w2-0",))  # A slow save can block heartbeats for this long.
     assert job.told() == []
-    job.beat(7, silent=("w2-0",))  # three times what a save may block: information, no more
-    assert job.told() == [("heartbeat-late", "w2-0", "raised")]
     job.beat(8, silent=("w2-0",))
-    assert job.told("warning") == [("heartbeat-silent", "w2-0", "raised")]
+    assert job.told("warning") == [("heartbeats-missed", "w2-0", "raised")]
     job.beat(600, silent=("w2-0",))
-    assert len(job.told()) == 2
+    assert len(job.told()) == 1
     job.beat(3)
-    assert job.told()[2:] == [("heartbeat-late", "w2-0", "cleared"), ("heartbeat-silent", "w2-0", "cleared")]
+    assert job.told()[1:] == [("heartbeats-missed", "w2-0", "cleared")]
+
+
+def test_heartbeat_alert_of_a_worker_stays_raised_during_a_broker_outage() -> None:
+    job = Watched("w1-0", "w2-0")
+    job.beat(5)
+    job.beat(20, silent=("w2-0",))
+    job.beat(30, silent=("w1-0", "w2-0", "w1", "w2"), steps=0)
+    assert job.told() == [("heartbeats-missed", "w2-0", "raised"), ("heartbeats-missed", "j", "raised")]
 
 
 def test_a_silent_agent_is_told_by_node() -> None:
     job = Watched("w1-0", "w2-0")
     job.beat(20)
     job.beat(16, silent=("w2",))
-    assert job.told() == [("node-silent", "w2", "raised")]
+    assert job.told() == [("heartbeats-missed", "w2", "raised")]
 
 
 def test_if_nobody_is_heard_it_is_one_alert_about_the_job_and_none_about_workers() -> None:
     job = Watched("w1-0", "w2-0", "w3-0")
     job.beat(20)
     job.beat(120, silent=("w1-0", "w2-0", "w3-0", "w1", "w2", "w3"), steps=0)
-    assert job.told() == [("job-silent", "j", "raised")]
+    assert job.told() == [("heartbeats-missed", "j", "raised")]
     job.beat(5)
-    assert job.told() == [("job-silent", "j", "raised"), ("job-silent", "j", "cleared")]
+    assert job.told() == [("heartbeats-missed", "j", "raised"), ("heartbeats-missed", "j", "cleared")]
 
 
 def test_memory_that_grows_towards_the_end_of_what_is_free_names_the_worker() -> None:

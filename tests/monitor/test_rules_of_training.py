@@ -147,9 +147,9 @@ def test_a_long_evaluation_is_no_alert_but_one_long_micro_batch_is() -> None:
     assert job.told() == []
     alone = {"w1-0": "wait", "w2-0": "evaluate"}
     job.beat(2, steps=0, phase=alone, in_phase={"w1-0": 3.0, "w2-0": 21.0})
-    assert ("evaluation-stuck", "w2-0", "raised") in job.told()
+    assert ("no-progress", "w2-0", "raised") in job.told()
     job.beat(2)
-    assert ("evaluation-stuck", "w2-0", "cleared") in job.told()
+    assert ("no-progress", "w2-0", "cleared") in job.told()
 
 
 def test_what_follows_a_long_evaluation_has_its_own_time() -> None:

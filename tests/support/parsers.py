@@ -32,6 +32,7 @@ import xxhash
 
 if __name__ == "__main__":
     sys.path.pop(0)  # this folder's files would hide libraries
+    sys.path.append(str(Path(__file__).parents[1]))
     import atheris
 
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
@@ -57,6 +58,7 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.worker.ring import recovery_decision
     from reknit.worker.state import serialization, value_bytes
     from reknit.worker.state.tracked import Tracked
+    from support.samples import SAMPLES
 
 PARSERS: dict[str, Callable[[bytes], bool]] = {}  # True: it was accepted
 SEEDS: dict[str, tuple[bytes, ...]] = {}
@@ -111,7 +113,7 @@ def example(kind: object) -> object:
 
 # ---------------------------------------------------------------------------------------------------- from the broker
 
-EVENTS = [path.read_bytes() for path in sorted(Path(__file__).parents[1].glob("core/corpus/*.bin"))]
+EVENTS = [codec.encode(sample) for sample in SAMPLES]
 
 
 def event(data: bytes) -> None:

@@ -1,7 +1,7 @@
-"""One event or pulse of each type, with a value of its own in every field: what the bytes in tests/core/corpus hold.
+"""One sample of each event and heartbeat type.
 
-`python tests/support/samples.py` writes the bytes of types that have none yet. Bytes that are there are never written
-again: they stand for what is stored in somebody's log.
+tests/core/corpus holds the encoded samples of the stable events. `python tests/support/samples.py` writes the missing
+files. Never rewrite a file after a release: it represents the events in existing logs.
 """
 
 from __future__ import annotations
@@ -52,6 +52,24 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         stuck_after=60.25,
         last_call=1.5,
         resume=True,
+        seed=3,
+        checkpoint_overhead=0.05,
+        keep_best="max:accuracy",
+        mode="undecided",
+        stop_on_repeat=False,
+        hang_alert_after=10.5,
+        resume_run="r0",
+        first_run="r00",
+        init_from="/data/weights",
+        init_digest="cd34",
+        fresh=True,
+        verify_weights=True,
+        transport="nccl",
+        numerics="relaxed",
+        chaos=True,
+        gossip="fast",
+        foresee="act",
+        autoscale="cost",
     ),
     events.JobScaled(workers=6),
     events.HostsListed(
@@ -120,6 +138,11 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         step=41,
         slot=2,
         samples=(7, 49_999),
+        rank=1,
+        signature="ValueError at train.py:3",
+        fatal=True,
+        error_type="ValueError",
+        usage_error=True,
     ),
     events.WorkerLeaving(worker="n2-0", incarnation=1, reason="SIGTERM", idle=True),
     events.WorkerLeasing(
@@ -203,8 +226,11 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         added=("n2-0",),
         awaiting="1 more node",
         leaving=("n1-0",),
-        targets={"n1": 2, "n2": 0},
         restarts=5,
+        planned=True,
+        apart=("n3-0",),
+        mode="restart",
+        first_generation=2,
     ),
     events.TargetsSet(run="r1", targets={"n1": 2, "n2": 0}, reason="scaled to 2 workers", decided_by="membership-1"),
     events.WorkerRefused(worker="n4-0", incarnation=1, reason="seed is 1 here, 0 in the job", final=False),
@@ -219,6 +245,13 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         chains=(0, _BIG),
         loss=0.1,
         computed_again=2,
+        accumulated=(40,),
+        compared=1,
+        times={12: 2},
+        seconds=0.25,
+        metrics={"accuracy": 0.5},
+        dead=1,
+        orders=(events.OrderDrawn(run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49),),
     ),
     events.StepNotFinite(
         run="r1",
@@ -228,8 +261,6 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         loss=2.5,
         steps=4,
     ),
-    events.EpochFinished(run="r1", epoch=1, steps=196, samples=50_000),
-    events.OrderDrawn(run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49),
     events.CheckpointRequested(
         checkpoint="c7", at_step=100, reason="every 100 steps", reassigned={"n1-0": (3, 4), "n2-0": ()}
     ),
@@ -297,6 +328,9 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         reason="signal 9",
         suggestion="look at the node's memory",
         number=2,
+        remedy="drain",
+        target="n3",
+        details="stack",
     ),
     events.WorkerPulse(
         worker="n1-0",
@@ -323,6 +357,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
     events.NodeReady(node="n1", run="r1", members=_MEMBERS, node_rank=2),
     events.NodePulse(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),
 )
+STABLE_SAMPLES = tuple(sample for sample in SAMPLES if isinstance(sample, events.STABLE_EVENTS))
 
 
 def name_of(sample: events.Event | events.Pulse) -> str:
@@ -332,9 +367,9 @@ def name_of(sample: events.Event | events.Pulse) -> str:
 
 
 def write_missing() -> None:
-    """Write the bytes of types that have none yet."""
+    """Write the bytes of stable events that have none yet."""
     CORPUS.mkdir(exist_ok=True)
-    for sample in SAMPLES:
+    for sample in STABLE_SAMPLES:
         path = CORPUS / f"{name_of(sample)}.bin"
         if not path.exists():
             path.write_bytes(msgpack_codec.encode(sample))

@@ -68,8 +68,7 @@ def check(name: str, parameters: Iterable[torch.Tensor]) -> torch.device:
 def available(name: str) -> None:
     """Check that this machine has what a transport needs, whatever is trained."""
     if name not in ("tcp", "nccl"):
-        faster = "; tcp does what gloo did, 1.5 to 11 times as fast" if name == "gloo" else ""
-        raise UsageError(f"there is no transport {name!r}", hint=f"use tcp, or nccl on GPUs{faster}")
+        raise UsageError(f"there is no transport {name!r}", hint="use tcp, or nccl on GPUs")
     if name == "tcp":
         return
     if not torch.cuda.is_available():

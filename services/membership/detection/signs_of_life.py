@@ -8,10 +8,11 @@ the first heartbeat that comes again all windows begin anew.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable
 
 from reknit.events import (
     AgentJoined,
+    AnyPulse,
     Event,
     NodePulse,
     RingBroken,
@@ -25,8 +26,6 @@ from reknit.services.membership.state import trace_of_change
 from reknit.services.membership.state.phi import EVIDENCE, LATE, Window
 from reknit.services.membership.state.record_updates import put
 from reknit.services.membership.state.view import Life, Record, Sight, node_key
-
-from .immutable_map import layered
 
 EARS = 0.75  # seconds without any heartbeat of anybody after which the fault is ours: three intervals
 CUT_OFF = 60.0
@@ -50,35 +49,40 @@ def is_cut_off(sight: Sight, now: float) -> bool:
     return is_deaf(sight, now) and now - sight.heard < CUT_OFF
 
 
-def hear(record: Record, sight: Sight, pulse: WorkerPulse | NodePulse, now: float) -> Sight:
-    """Fold one heartbeat in: the most frequent input by far, so no mapping that grows with the job is copied."""
-    # Hearing again after a silence of all: those that are still on their way back get the time to come.
-    pulses, working, disconnected, noticed = sight.pulses, sight.working, sight.disconnected, sight.noticed
-    streams, rtt, reports = sight.streams, sight.rtt, sight.reports
-    if is_deaf(sight, now):
-        streams, disconnected = {key: window.anchored(now) for key, window in streams.items()}, {}
-        noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
-    key = ""
-    if isinstance(pulse, NodePulse):
-        key = node_key(pulse.node)
-        if pulse.rtt:
-            rtt = layered(rtt).put(pulse.node, _distances(pulse))
-        if pulse.silent or pulse.sick:
-            reports = layered(reports).put(pulse.node, (now, None if pulse.sick else pulse.silent))
-        elif pulse.node in reports:
-            reports = layered(reports).without(pulse.node)
-        sight = _with_stalls(sight, pulse)
-    elif (known := record.workers.get(pulse.worker)) is not None and known.incarnation == pulse.incarnation:
-        key = pulse.worker  # else it is not in yet, or these are the last words of an earlier life
-        pulses, working = layered(pulses).put(key, pulse), _working(working, pulse, now)
-    if key:
+def hear(record: Record, sight: Sight, heartbeats: Iterable[tuple[AnyPulse, float]]) -> Sight:
+    """Apply heartbeats, each with its time of receipt.
+
+    This copies mappings that grow with the job, so the caller passes heartbeats in batches.
+    """
+    streams, pulses, working = dict(sight.streams), dict(sight.pulses), dict(sight.working)
+    rtt, reports, stalls = dict(sight.rtt), dict(sight.reports), dict(sight.stalls)
+    disconnected, noticed, heard = dict(sight.disconnected), sight.noticed, sight.heard
+    for pulse, now in heartbeats:
+        if now - heard > EARS:  # After a total outage, senders that are still reconnecting get a new timeout.
+            streams, disconnected = {key: window.anchored(now) for key, window in streams.items()}, {}
+            noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
+        heard = now
+        if isinstance(pulse, NodePulse):
+            key = node_key(pulse.node)
+            if pulse.rtt:
+                rtt[pulse.node] = _distances(pulse)
+            if pulse.silent or pulse.sick:
+                reports[pulse.node] = (now, report_in(pulse))
+            else:
+                reports.pop(pulse.node, None)
+            stalls[pulse.node] = {(r.worker, r.incarnation): r.stall for r in pulse.ranks if r.stall is not None}
+        elif (known := record.workers.get(pulse.worker)) is not None and known.incarnation == pulse.incarnation:
+            key = pulse.worker
+            pulses[key] = pulse
+            _update_working(working, pulse, now)
+        else:
+            continue  # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
         window = streams.get(key)
-        streams = layered(streams).put(key, window.heard(now) if window else Window(now, spoke=now))
-    if key in disconnected:
-        disconnected = {k: at for k, at in disconnected.items() if k != key}
+        streams[key] = window.heard(now) if window else Window(now, spoke=now)
+        disconnected.pop(key, None)
     return dataclasses.replace(
         sight,
-        heard=now,
+        heard=heard,
         streams=streams,
         pulses=pulses,
         working=working,
@@ -86,26 +90,22 @@ def hear(record: Record, sight: Sight, pulse: WorkerPulse | NodePulse, now: floa
         noticed=noticed,
         rtt=rtt,
         reports=reports,
+        stalls=stalls,
     )
 
 
-def _with_stalls(sight: Sight, pulse: NodePulse) -> Sight:
-    stalls = {(rank.worker, rank.incarnation): rank.stall for rank in pulse.ranks if rank.stall is not None}
-    if not stalls and not sight.stalls.get(pulse.node):
-        return sight
-    return dataclasses.replace(sight, stalls=layered(sight.stalls).put(pulse.node, stalls))
+def report_in(pulse: NodePulse) -> tuple[str, ...] | None:
+    """Return the nodes that the sender cannot reach, or None if the sender itself is isolated."""
+    return None if pulse.sick else pulse.silent
 
 
-def _working(
-    working: Mapping[str, tuple[int, int, float]], pulse: WorkerPulse, now: float
-) -> Mapping[str, tuple[int, int, float]]:
-    """Since when each worker computes the step that it is on."""
+def _update_working(working: dict[str, tuple[int, int, float]], pulse: WorkerPulse, now: float) -> None:
+    """Record when the worker started to compute its current step."""
     before = working.get(pulse.worker)
     if pulse.phase not in ("compute", "user", "evaluate"):
-        return layered(working).without(pulse.worker)
-    if before is not None and before[:2] == (pulse.incarnation, pulse.step):
-        return working
-    return layered(working).put(pulse.worker, (pulse.incarnation, pulse.step, now - pulse.in_phase))
+        working.pop(pulse.worker, None)
+    elif before is None or before[:2] != (pulse.incarnation, pulse.step):
+        working[pulse.worker] = (pulse.incarnation, pulse.step, now - pulse.in_phase)
 
 
 def notice(record: Record, sight: Sight, event: Event, now: float) -> Sight:

@@ -14,6 +14,7 @@ from typing import Literal
 
 from reknit.events import (
     Alert,
+    AnyPulse,
     Content,
     Evidence,
     JobFinished,
@@ -330,6 +331,8 @@ class View:
     proposer: str  # unique name of this process, part of the ids of the worlds it proposes
     record: Record = dataclasses.field(default_factory=Record)
     sight: Sight = dataclasses.field(default_factory=Sight)
+    pending_heartbeats: tuple[tuple[AnyPulse, float], ...] = ()
+    """Heartbeats and their times of receipt. They are applied to `sight` before any other input is handled."""
 
 
 def node_key(node: str) -> str:

@@ -6,10 +6,10 @@ from . import (
     checkpoints,
     failures,
     losses_and_joins,
+    missed_heartbeats,
     non_finite_loss,
     progress,
     replica_divergence,
-    silence,
     stragglers,
     unreachable_nodes,
 )
@@ -23,6 +23,6 @@ RULES: tuple[Rule, ...] = (
     *progress.RULES,
     *stragglers.RULES,
     *checkpoints.RULES,
-    *silence.RULES,
+    *missed_heartbeats.RULES,
     *unreachable_nodes.RULES,
 )

@@ -29,19 +29,12 @@ def lost(view: View, _now: float) -> Iterable[Finding]:
     for worker, reason in view.status.lost.items():
         known = view.status.workers.get(worker)
         node = view.status.nodes.get(known.node) if known is not None else None
-        if go_on and node is not None and not node.up:
-            continue
-        yield Finding("worker-lost", worker, "info", reason, "reknit events --area worker shows how it ended")
-
-
-def split(view: View, _now: float) -> Iterable[Finding]:
-    """A worker lives and was put out, because the others cannot link with it; it is not back."""
-    for worker in view.status.apart:
-        known = view.status.workers.get(worker)
-        where = f"{worker} on {known.node}" if known is not None else worker
-        reason = f"{where} lives, and no ring with it can be linked: {view.status.lost[worker]}"
-        hint = "look at the network between its host and those of the others; it comes back by itself"
-        yield Finding("ring-split", worker, "warning", reason, hint)
+        if worker in view.status.apart:
+            where = f"{worker} on {known.node}" if known is not None else worker
+            hint = "check the network between its host and the other hosts; the worker rejoins automatically"
+            yield Finding("worker-lost", worker, "warning", f"{where} is running but partitioned: {reason}", hint)
+        elif not go_on or node is None or node.up:
+            yield Finding("worker-lost", worker, "info", reason, "reknit events --area worker shows how it ended")
 
 
 def joined(view: View, _now: float) -> Iterable[Finding]:
@@ -78,7 +71,9 @@ def unmended(view: View, _now: float) -> Iterable[Finding]:
         usual = max((p.step_seconds for w in view.status.members if (p := w.pulse) is not None), default=0.0)
         hold = max(MEND_SECONDS, MEND_STEPS * usual)
         reason = f"no step was committed in generation {world.generation} for {hold:.0f} s ({world.reason})"
-        yield Finding("not-mended", view.job, "warning", reason, "reknit status shows what each worker does", hold)
+        yield Finding(
+            "recovery-stalled", view.job, "warning", reason, "reknit status shows what each worker does", hold
+        )
 
 
 def paused(view: View, _now: float) -> Iterable[Finding]:
@@ -105,7 +100,7 @@ def held(view: View, now: float) -> Iterable[Finding]:
         if node.up and kept:
             longest = max(kept, key=lambda told: told.until)
             hint = "reknit nodes shows until when; look at the machine and at the logs of its workers"
-            yield Finding("node-held", name, "warning", f"{name}: {longest.reason}", hint)
+            yield Finding("node-quarantined", name, "warning", f"{name}: {longest.reason}", hint)
 
 
 def not_mended(view: View) -> bool:
@@ -119,11 +114,10 @@ def not_mended(view: View) -> bool:
 
 RULES = (
     Rule(("worker-lost",), lost),
-    Rule(("ring-split",), split),
     Rule(("worker-joined",), joined, ends=True),
     Rule(("not-caught-up",), behind, ends=True),
     Rule(("world-changed",), changed),
-    Rule(("not-mended",), unmended),
+    Rule(("recovery-stalled",), unmended),
     Rule(("job-below-min",), paused),
-    Rule(("node-held",), held, ends=True),
+    Rule(("node-quarantined",), held, ends=True),
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit.events import WorkerPulse
 from reknit.run.hangs import find_hang
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
@@ -54,7 +55,19 @@ def waited_for(view: View, now: float) -> Iterable[Finding] | None:
     ]
     # all workers are in the script's own code between two steps: nobody waits for anybody
     between_steps = bool(pulses) and all(p.phase == "user" for p in pulses)
-    return findings or _nobody_moves(view, now, limit, between_steps=between_steps)
+    return findings or [
+        *_slow_evaluations(pulses, limit),
+        *_nobody_moves(view, now, limit, between_steps=between_steps),
+    ]
+
+
+def _slow_evaluations(pulses: Iterable[WorkerPulse], limit: float) -> Iterable[Finding]:
+    """Find workers that are stuck in one micro-batch of an evaluation, although no other worker waits for them."""
+    for pulse in pulses:
+        if pulse.phase == "evaluate" and pulse.in_phase > limit:
+            reason = f"{pulse.worker} has spent {pulse.in_phase:.0f} s on one evaluation batch after step {pulse.step}"
+            hint = "inspect it with py-spy dump; the other workers continue without it"
+            yield Finding("no-progress", pulse.worker, "warning", reason, hint)
 
 
 def hung_rank(view: View, now: float) -> Iterable[Finding]:
@@ -77,22 +90,6 @@ def _todo(phase: str) -> str:
     if phase == "user":
         return "if it evaluates there for the others, ring.evaluate shares that, or --stuck-after must be longer"
     return "look where it is (py-spy dump) or drain it: it is replaced"
-
-
-def evaluates(view: View, now: float) -> Iterable[Finding]:
-    """One micro-batch of an evaluation takes longer than a step may, whether others wait or not."""
-    limit = _limit(view)
-    return [
-        Finding(
-            "evaluation-stuck",
-            p.worker,
-            "warning",
-            f"{p.worker} measures one micro-batch of an evaluation for {p.in_phase:.0f} s (after step {p.step})",
-            "look where it is: py-spy dump --pid; the others go on without it",
-        )
-        for p in view.fresh(now)
-        if p.phase == "evaluate" and p.in_phase > limit
-    ]
 
 
 def _nobody_moves(view: View, now: float, limit: float, *, between_steps: bool) -> list[Finding]:
@@ -123,5 +120,4 @@ RULES = (
     Rule(("worker-stuck",), frozen, ends=True),
     Rule(("no-progress",), waited_for),
     Rule(("rank-hung",), hung_rank, ends=True, hears=0.0),
-    Rule(("evaluation-stuck",), evaluates, ends=True, hears=0.0),
 )

@@ -20,36 +20,23 @@ HOLD = 5.0
 _HINT = "is UDP between the nodes let through? Gossip listens on a free port of each node's address"
 
 
-def out_of_reach(view: View, now: float) -> Iterable[Finding]:
-    """Enough neighbours get no answer from a node whose heartbeats come."""
+def unreachable(view: View, now: float) -> Iterable[Finding]:
+    """Find nodes that send heartbeats but cannot exchange gossip with their neighbors."""
     heard = {
         name: node.pulse
         for name, node in view.status.nodes.items()
         if node.up and node.pulse is not None and node.heard is not None and now - node.heard <= FRESH
     }
-    sick = [
-        Finding(
-            "node-sick", name, "warning", f"{name} gets no answer from most of the nodes that it watches", _HINT, HOLD
-        )
+    reasons = {
+        name: f"{name} cannot reach most of the nodes that it probes, although its heartbeats arrive"
         for name, pulse in heard.items()
         if pulse.sick
-    ]
-    reports = {name: pulse.silent for name, pulse in heard.items() if pulse.silent}
-    if not reports:
-        return sick
-    found = count(reports, observers(heard, TRAIN), TRAIN).out
-    return sick + [
-        Finding(
-            "node-out-of-reach",
-            name,
-            "warning",
-            f"{', '.join(by)} get no answer from {name}, whose heartbeats come all the same: it stays",
-            _HINT,
-            HOLD,
-        )
-        for name, by in found.items()
-        if name in heard
-    ]
+    }
+    if reports := {name: pulse.silent for name, pulse in heard.items() if pulse.silent}:
+        for name, by in count(reports, observers(heard, TRAIN), TRAIN).out.items():
+            if name in heard:
+                reasons[name] = f"{', '.join(by)} cannot reach {name}; it is not evicted, because its heartbeats arrive"
+    return [Finding("node-unreachable", name, "warning", reason, _HINT, HOLD) for name, reason in reasons.items()]
 
 
-RULES = (Rule(("node-out-of-reach", "node-sick"), out_of_reach, ends=True, hears=0.0),)
+RULES = (Rule(("node-unreachable",), unreachable, ends=True, hears=0.0),)

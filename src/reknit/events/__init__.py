@@ -3,8 +3,9 @@
 Used like this: build a struct, publish it with `Bus.publish(job, event)`; a subscriber gets the struct back, typed.
 The subject is derived from the struct (`subject_of`), never written by hand.
 
-Rules that keep old bytes readable (tests/core/events/test_old_bytes.py holds bytes of every released shape):
-a new field always has a default; a field is never renamed, re-typed or re-used; a tag is never changed.
+The types in `STABLE_EVENTS` are a public interface (docs/events.md). All other events and the heartbeats are internal
+and may change in any release.
+
 Times in events are what the publisher measured with its own monotonic clock (durations, seconds); the wall time of
 publishing travels in the CloudEvents header `ce-time` and is for people only, never for decisions.
 """
@@ -70,7 +71,7 @@ from .parts import (
     Terms,
 )
 from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
-from .shards import EpochFinished, OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
+from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .worker import (
     WorkerCaughtUp,
     WorkerDiverged,
@@ -88,6 +89,21 @@ from .worker import (
 from .world import TargetsSet, WorkerRefused, WorldChanged
 
 AnyPulse: TypeAlias = WorkerPulse | NodePulse
+
+STABLE_EVENTS: tuple[type[Event], ...] = (
+    JobSubmitted,
+    JobFinished,
+    WorldChanged,
+    WorkerFailed,
+    StepsCommitted,
+    CheckpointCommitted,
+    Alert,
+)
+"""The events that external subscribers may rely on.
+
+Their tags never change, their fields are never removed, renamed or given another type, and a new field has a default.
+tests/core/events/test_wire_format.py checks this against stored bytes.
+"""
 
 
 def kind_of(event: Event | type[Event]) -> str:

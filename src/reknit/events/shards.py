@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .parts import Event, Range, SlotNotFinite
+from .parts import Event, Part, Range, SlotNotFinite
 
 
 class ShardsPlanned(Event, frozen=True, tag="shards.planned"):
@@ -43,8 +43,8 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     orders: tuple[OrderDrawn, ...] = ()  # of the epochs that begin in these steps, if a sampler draws them
 
 
-class OrderDrawn(Event, frozen=True, tag="shards.order"):
-    """A sampler of the script's has drawn an epoch's order; part of `shards.committed`, by itself in old logs."""
+class OrderDrawn(Part, frozen=True):
+    """The sample order that the script's sampler drew for one epoch."""
 
     run: str
     epoch: int
@@ -64,12 +64,3 @@ class StepNotFinite(Event, frozen=True, tag="shards.not_finite"):
     slots: tuple[SlotNotFinite, ...]
     loss: float | None = None  # global mean loss of the step
     steps: int = 1  # how many such steps there were since the event before, this one included
-
-
-class EpochFinished(Event, frozen=True, tag="shards.epoch"):
-    """Every sample of an epoch is in exactly one committed step: in old logs, nobody says it any more."""
-
-    run: str
-    epoch: int
-    steps: int
-    samples: int

@@ -21,7 +21,6 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     added: tuple[str, ...] = ()
     awaiting: str = ""  # when paused: what is missing, in words
     leaving: tuple[str, ...] = ()  # members that shall get no slots from the next plan on
-    targets: dict[str, int] = {}  # of older logs; today `world.targets` says it without a new world
     restarts: int = 0  # job-wide restarts after failures so far
     planned: bool = False
     """Nobody of the world before is lost: who is linked in that one finishes its step there and goes over at a step

@@ -28,7 +28,6 @@ from reknit.events import (
     JobSubmitted,
     Logged,
     ModeSelected,
-    OrderDrawn,
     StepsCommitted,
     Terms,
     WorkerRegistered,
@@ -87,8 +86,6 @@ class Ledger:
                 self._adopt_from_world(self._of(run), [(m.worker, m.incarnation) for m in members])
             case StepsCommitted():
                 self._of(event.run).commit(event, seq)
-            case OrderDrawn():
-                self._of(event.run).drew(event, seq)
             case CheckpointRestored():
                 self._restore(event, seq)
             case JobFinished():

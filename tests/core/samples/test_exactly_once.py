@@ -272,20 +272,26 @@ def test_a_run_that_goes_on_with_other_batches_is_proved(micro_batch: int, slots
     assert read_with(1, events)[0] == proof
 
 
-def of_kind(terms: Terms, steps: int, *more: Event, finish: bool = True) -> Proof:
+def of_kind(terms: Terms, steps: int, *orders: OrderDrawn, finish: bool = True) -> Proof:
     """What is proved of a run of one worker over other data."""
     events: list[Event] = [
         JobSubmitted(run="r1", script="t.py"),
         registered("a", terms),
         world(1, member("a")),
-        *more,
     ]
     for step in range(steps):
         ranges = split(terms.slots, ["a"])
         chains = (chain_of(step),)
         events.append(
             StepsCommitted(
-                run="r1", first=step, last=step, generation=1, ranges=ranges, slots=terms.slots, chains=chains
+                run="r1",
+                first=step,
+                last=step,
+                generation=1,
+                ranges=ranges,
+                slots=terms.slots,
+                chains=chains,
+                orders=() if step else orders,
             )
         )
     return verify([*events, JobFinished(run="r1", outcome="completed", step=steps)] if finish else events)

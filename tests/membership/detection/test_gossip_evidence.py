@@ -172,6 +172,7 @@ def test_the_cut_falls_when_it_is_due_not_at_the_next_tick(later: float) -> None
     town.run(later)
     mute(town, "c")
     miss(town, "c")
+    town.run(0.1)  # The next tick applies the pending heartbeats.
     last = town.houses[0].view.sight.streams["c-0"].last
     town.until(lambda: "c-0" not in town.members, 5.0)
     assert 0.8 < town.now - last < 0.98

@@ -71,7 +71,7 @@ def test_a_thin_path_counts_as_a_long_one() -> None:
         sight = Sight()
         for node, other in ("ab", "ba", "cd", "dc"):
             pulse = NodePulse(node=node, rtt=dict.fromkeys("abcd", 0.2), bandwidth={other: rate if node < "c" else 1e9})
-            sight = hear(Record(), sight, pulse, 1.0)
+            sight = hear(Record(), sight, [(pulse, 1.0)])
         return "".join(Topology({}, sight.rtt).order("abcd"))
 
     assert (order(1e6), order(1e8)) == ("acbd", "abcd")

@@ -77,7 +77,7 @@ class Town(Townsfolk):
         """Of each world, the trace that it is told in: one that goes on, or one that begins with it."""
         self._worlds: list[WorldChanged] = []
         self._suspended_until = 0.0
-        self._clock.after(0.0, self._every, 0.1, self._tick)
+        self._clock.after(0.0, self._every, 0.1, self._tick_services)
         self._clock.after(0.05, self._every, 0.25, self._beat)
         if spec.pop("submit", True):
             self.submit(**spec)
@@ -146,7 +146,7 @@ class Town(Townsfolk):
         if self.now >= self._suspended_until:
             call()
 
-    def _tick(self) -> None:
+    def _tick_services(self) -> None:
         for house in self.houses:
             self._tell(house, Tick())
 

@@ -152,7 +152,7 @@ class Verb:
 
     words: tuple[str, ...]  # what stands behind it
     lasts: bool  # `for SECONDS` must be said
-    means: str  # what it does
+    means: str  # A description for readers of this table.
     act: Act  # does it
 
 

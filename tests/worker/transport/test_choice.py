@@ -24,15 +24,9 @@ def test_the_setting(tmp_path: Path) -> None:
         resolve({"transport": "mpi"}, {}, tmp_path)
 
 
-@pytest.mark.parametrize("flags", [{"transport": "gloo"}, {}])
-def test_who_asks_for_gloo_is_told_what_to_use(tmp_path: Path, flags: dict[str, str]) -> None:
-    with pytest.raises(UsageError, match=r"gloo is gone: use tcp, which does the same 1\.5 to 11 times"):
-        resolve(flags, {} if flags else {"REKNIT_TRANSPORT": "gloo"}, tmp_path)
-
-
 @pytest.mark.parametrize("name", ["mpi", "gloo"])
 def test_an_unknown_one_is_named_with_those_there_are(name: str) -> None:
-    """As a script without a launcher asks for it, or a job of an older version."""
+    """As a script without a launcher asks for it."""
     with pytest.raises(UsageError, match=f"there is no transport '{name}'") as caught:
         check(name, HERE)
     assert "use tcp, or nccl on GPUs" in caught.value.hint

@@ -1,17 +1,19 @@
-"""Bytes that somebody's log holds go on decoding to what they meant (see tests/support/samples.py)."""
+"""The wire format: all events round-trip, and stored bytes of the stable events still decode."""
 
 from __future__ import annotations
 
+import re
 import typing
+from pathlib import Path
 
 import msgspec
 import pytest
 
-from reknit.events import AREAS, Event, Pulse, kind_of
+from reknit.events import AREAS, STABLE_EVENTS, Event, Pulse, kind_of
 from reknit.events.subjects import STORED_SUBJECTS, job_and_area, subject_of
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
-from support.samples import CORPUS, SAMPLES, name_of
+from support.samples import CORPUS, SAMPLES, STABLE_SAMPLES, name_of
 
 IDS = [name_of(sample) for sample in SAMPLES]
 
@@ -20,7 +22,7 @@ def area_of(sample: Event | Pulse) -> object:
     return AREAS[name_of(sample).partition(".")[0]]
 
 
-@pytest.mark.parametrize("sample", SAMPLES, ids=IDS)
+@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
 def test_stored_bytes_decode_to_the_same_value(sample: Event | Pulse) -> None:
     data = (CORPUS / f"{name_of(sample)}.bin").read_bytes()
     assert msgpack_codec.decode(data, area_of(sample)) == sample
@@ -31,13 +33,25 @@ def test_what_is_sent_today_arrives(sample: Event | Pulse) -> None:
     assert msgpack_codec.decode(msgpack_codec.encode(sample), area_of(sample)) == sample
 
 
-def test_every_type_is_in_the_corpus_and_nothing_else() -> None:
+def test_every_type_has_a_sample() -> None:
     types = {kind for union in AREAS.values() for kind in (typing.get_args(union) or (union,))}
     assert types == {type(sample) for sample in SAMPLES}
-    assert {path.stem for path in CORPUS.iterdir()} == set(IDS)
 
 
-@pytest.mark.parametrize("sample", SAMPLES, ids=IDS)
+def test_corpus_and_documentation_list_exactly_the_stable_events() -> None:
+    stable = {kind_of(kind) for kind in STABLE_EVENTS}
+    assert {path.stem for path in CORPUS.iterdir()} == stable
+    page = (Path(__file__).parents[3] / "docs" / "events.md").read_text()
+    assert set(re.findall(r"^\| `([\w.]+)`", page, re.MULTILINE)) == stable
+
+
+@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
+def test_no_field_of_a_stable_event_is_removed(sample: Event) -> None:
+    stored = msgpack_codec.unpack((CORPUS / f"{name_of(sample)}.bin").read_bytes())
+    assert stored.keys() <= msgpack_codec.unpack(msgpack_codec.encode(sample)).keys()
+
+
+@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
 def test_samples_tell_fields_apart(sample: Event | Pulse) -> None:
     """A default in a sample would prove nothing about its field. Fields younger than the bytes are at their default."""
     data = msgpack_codec.unpack((CORPUS / f"{name_of(sample)}.bin").read_bytes())
