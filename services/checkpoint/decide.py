@@ -27,11 +27,11 @@ from reknit.events.subjects import STRIDE
 from reknit.runtime import msgpack_codec
 from reknit.service_runner.reducer_types import Decision, Opening, Out, Told
 
-from .checkpoint_in_progress import Flight
-from .missing_chunks import (
+from .checkpoint_in_progress import (
     PATIENCE,
     PATIENCE_AFTER_END,
     PATIENCE_UPLOAD,
+    Flight,
     complete,
     covered,
     missing_in_words,

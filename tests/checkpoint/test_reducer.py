@@ -18,9 +18,8 @@ from reknit.events import (
     JobSubmitted,
     WorkerDying,
 )
-from reknit.services.checkpoint.checkpoint_in_progress import Flight
+from reknit.services.checkpoint.checkpoint_in_progress import PATIENCE, PATIENCE_AFTER_END, Flight, missing_in_words
 from reknit.services.checkpoint.decide import Note, Sweep
-from reknit.services.checkpoint.missing_chunks import PATIENCE, PATIENCE_AFTER_END, missing_in_words
 from support.services.checkpoint_service import TERMS, service, steps, written
 from support.services.history import member, world
 

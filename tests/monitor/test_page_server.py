@@ -28,9 +28,8 @@ from reknit.service_runner.reducer_types import Tick, Told
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.http_endpoints import application
 from reknit.services.monitor.metrics.scrape import Figures
-from reknit.services.monitor.page_server.event_stream import EVERY, JobStream
+from reknit.services.monitor.page_server.event_stream import EVERY, JobStream, patch
 from reknit.services.monitor.page_server.job_snapshot import snapshot
-from reknit.services.monitor.page_server.merge_patch import patch
 from reknit.services.monitor.page_server.routes import Jobs
 from reknit.services.monitor.view import View, up_to_date, with_event, with_pulse
 from reknit.status.status import Status, Worker

@@ -7,20 +7,24 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Mapping, Sequence
 
 from reknit.events import Evidence, Member, WorkerPulse
+from reknit.gossip.detection.reach_verdict import Count, count, observers
+from reknit.gossip.preset import PRESETS, TRAIN, Preset
 from reknit.runtime.wording import some
 from reknit.services.membership.state.phi import SLOW
 from reknit.services.membership.state.view import Record, Sight, Worker, node_key
 
 from .evidence_kinds import is_proof, observe
 from .signs_of_life import is_cut_off, is_late, is_silent, node_is_gone, phi_of, spoke_since
-from .unreachable_nodes import NOBODY, reach
 
 LEAST_WAIT = 1.0
 """Seconds that others wait in the ring until a silent worker on a silent node counts as the one they wait for."""
 LONG_STEPS = 3.0  # ... and at least so many step times: a long step is no fault.
+REPORT_FOR = 3.0  # seconds that a report counts without being renewed
+NOBODY = Count({}, frozenset())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -226,3 +230,21 @@ def _progress(record: Record, sight: Sight, member: Member, queue: Queue, now: f
 def _who(waiting: Sequence[WorkerPulse]) -> str:
     """Say who waits; the first of them if they are many, since this is said of each member that they wait for."""
     return f"{some(sorted(p.worker for p in waiting), 4)} wait"
+
+
+def reach(record: Record, sight: Sight, now: float) -> Count:
+    """Find the nodes that their neighbors cannot reach, from the recent reports in the agents' heartbeats."""
+    told = {node: silent for node, (at, silent) in sight.reports.items() if now - at < REPORT_FOR}
+    reports = {node: silent for node, silent in told.items() if silent is not None}
+    if not reports or record.spec is None:
+        return NOBODY
+    names = tuple(sorted(name for name, node in record.nodes.items() if node.gossip and not node.left))
+    preset = PRESETS.get(record.spec.gossip, TRAIN)
+    watched = _watched(names, preset)
+    sick = frozenset(node for node, silent in told.items() if silent is None)
+    return count({node: silent for node, silent in reports.items() if node in watched}, watched, preset, sick)
+
+
+@functools.lru_cache(maxsize=16)
+def _watched(names: tuple[str, ...], preset: Preset) -> dict[str, tuple[str, ...]]:
+    return observers(names, preset)

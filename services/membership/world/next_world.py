@@ -22,7 +22,6 @@ from reknit.services.membership.state.view import Record, View, Worker
 
 from . import words
 from .candidates import at_the_door, is_suspect, joiners, joins_due, learning, outside, welcome
-from .is_change_planned import is_planned
 from .quorum_and_size import booting, enough, may_begin, members_without, saves_first, status_of, targets
 
 BOOT = 60.0
@@ -231,3 +230,22 @@ def _first_generation(previous: WorldChanged | None, generation: int) -> int:
     if previous is None or (previous.status == "paused" and previous.first_generation == previous.generation):
         return generation
     return previous.first_generation
+
+
+def is_planned(record: Record, verdict: Verdict, status: str) -> bool:
+    """Return whether the next membership change is graceful: every link of the current ring still works.
+
+    Workers then finish the current step and switch at a step boundary. Any other change breaks the links immediately.
+    """
+    if not record.knit or record.world is None or record.world.status != "running" or status != "running":
+        return False  # there is no step in flight, or nobody shall take another one
+    if verdict.dead or record.breaks or record.completed():
+        return False  # the step cannot go round, or it is the last one
+    done = [m for m in record.members if m.worker in verdict.done]
+    return len(done) < len(record.members) and all(_by_its_own_word(record, m.worker, m.incarnation) for m in done)
+
+
+def _by_its_own_word(record: Record, worker: str, incarnation: int) -> bool:
+    """True if it left after it had handed its slots over; one that was ended before has taken its links along."""
+    ending = record.endings[worker, incarnation]
+    return ending.evidence.source == "leave" and ending.evidence.observer == worker

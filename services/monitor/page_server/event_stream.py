@@ -12,8 +12,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
-from .merge_patch import patch
-
 EVERY = 0.25  # seconds between two looks for something new
 SHARE = 0.05  # of the processor that making snapshots may take: in a large job they are made less often
 KEEP_ALIVE = 15.0
@@ -71,3 +69,18 @@ async def messages(stream: JobStream, clock: Callable[[], float]) -> AsyncIterat
             yield ": still here\n\n"
             quiet = 0.0
         await asyncio.sleep(EVERY)
+
+
+def patch(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what makes `after` of `before`, empty if they are equal; neither may hold None, which means gone."""
+    news: dict[str, Any] = {name: None for name in before if name not in after}
+    for name, value in after.items():
+        old = before.get(name)
+        if old is value:
+            continue
+        if isinstance(value, dict) and isinstance(old, dict):
+            if part := patch(old, value):
+                news[name] = part
+        elif name not in before or old != value:
+            news[name] = value
+    return news
