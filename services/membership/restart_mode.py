@@ -38,8 +38,8 @@ from reknit.runtime.wording import counted
 from reknit.status.explain_exit_status import in_words
 
 from .detection.evidence_kinds import observe
+from .detection.failure_detector import reach
 from .detection.signs_of_life import is_cut_off, node_is_gone
-from .detection.unreachable_nodes import reach
 from .ring.topology import natural
 from .state import damping
 from .state.attempts import Attempt, Attempts

@@ -27,6 +27,10 @@ class Unfit(Exception):
     """A value is not of its setting's kind; the text goes on from the setting's name."""
 
 
+class Named(Unfit):
+    """The same, of a value whose part that does not fit the text names already."""
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeSpan:
     """How many nodes a job needs and takes: torchrun's `--nnodes MIN:MAX`."""
@@ -147,10 +151,12 @@ def when(value: Any) -> str:
         raise Unfit("must be auto, 1 or 0") from None
 
 
-def one_of(*words: str) -> Parse:
-    """One of these words."""
+def one_of(*words: str, **gone: str) -> Parse:
+    """One of these words; `gone` says of words that once were taken what to use instead."""
 
     def parse(value: Any) -> str:
+        if value in gone:
+            raise Named(f"{value} is gone: {gone[value]}")
         if value not in words:
             raise Unfit(f"must be {' or '.join(words)}")
         return str(value)

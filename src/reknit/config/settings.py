@@ -123,7 +123,7 @@ class JobSettings:
     )
     transport: str = _setting(
         "tcp",
-        kinds.one_of("tcp", "nccl"),
+        kinds.one_of("tcp", "nccl", gloo="use tcp, which does the same 1.5 to 11 times as fast"),
         "How gradients travel: tcp, over the ring's own links; nccl, from GPU to GPU. The bits are the same.",
         metavar="tcp|nccl",
     )

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated
+import re
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from reknit.cli import options
 from reknit.cli.app import app, verb
@@ -19,7 +21,17 @@ from reknit.status.describe_worker_counts import headcount, in_words
 from reknit.status.status import GONE
 
 
-@app.command(context_settings={"ignore_unknown_options": True})  # Parse `-3` as the argument, not as an option.
+class _Negative(TyperCommand):
+    """A command that takes `-3` for a number, to refuse it as one, and not for an option."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Let negative numbers come last, behind `--`."""
+        numbers = [arg for arg in args if re.fullmatch(r"-\d+", arg)]
+        rest = [arg for arg in args if arg not in numbers]
+        return super().parse_args(ctx, [*rest, "--", *numbers] if numbers else rest)
+
+
+@app.command(cls=_Negative)
 @verb
 def scale(
     number: Annotated[
