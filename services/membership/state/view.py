@@ -14,6 +14,7 @@ from typing import Literal
 
 from reknit.events import (
     Alert,
+    AnyPulse,
     Content,
     Evidence,
     JobFinished,
@@ -128,7 +129,10 @@ class Failure:
     incarnation: int
     text: str  # last line of the traceback, or how the process ended
     step: int  # step it worked on, or the job's steps so far where unknown
-    raised: bool = False  # the script raised (as opposed to: was killed)
+    cause: Literal["exception", "exit", "crash", "external"]
+    """The script raised, exited with an error code, crashed or ran out of memory, or was terminated from outside."""
+    error_type: str = ""  # The name of the exception's class.
+    usage_error: bool = False  # reknit rejected the script.
     registered: bool = False
     log: str = ""
     committed: int = 0  # the job's committed steps at that moment
@@ -327,6 +331,8 @@ class View:
     proposer: str  # unique name of this process, part of the ids of the worlds it proposes
     record: Record = dataclasses.field(default_factory=Record)
     sight: Sight = dataclasses.field(default_factory=Sight)
+    pending_heartbeats: tuple[tuple[AnyPulse, float], ...] = ()
+    """Heartbeats and their times of receipt. They are applied to `sight` before any other input is handled."""
 
 
 def node_key(node: str) -> str:

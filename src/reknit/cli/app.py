@@ -40,7 +40,6 @@ _COMMANDS = (
     "doctor",
     "config",
     "debug",
-    "sim",
 )
 """The modules in `commands`, in the order of the help."""
 

@@ -26,7 +26,7 @@ def test_the_setting(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["mpi", "gloo"])
 def test_an_unknown_one_is_named_with_those_there_are(name: str) -> None:
-    """As a script without a launcher asks for it, or a job of an older version."""
+    """As a script without a launcher asks for it."""
     with pytest.raises(UsageError, match=f"there is no transport '{name}'") as caught:
         check(name, HERE)
     assert "use tcp, or nccl on GPUs" in caught.value.hint

@@ -19,7 +19,7 @@ from reknit.checkpoint.find_by_name import LATEST, Place, find, look
 from reknit.checkpoint.local_copies import fetch, list_checkpoints, where
 from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, list_manifests, parse_directory
 from reknit.checkpoint.manifest import verify as verify_files
-from reknit.checkpoint.retention import last_of
+from reknit.checkpoint.policy import last_of
 from reknit.checkpoint.storage_interface import is_address
 from reknit.checkpoint.tensor_layout import Entry
 from reknit.cli import options

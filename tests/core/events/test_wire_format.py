@@ -1,0 +1,93 @@
+"""The wire format: all events round-trip, and stored bytes of the stable events still decode."""
+
+from __future__ import annotations
+
+import re
+import typing
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from reknit.events import AREAS, STABLE_EVENTS, Event, Pulse, kind_of
+from reknit.events.subjects import STORED_SUBJECTS, job_and_area, subject_of
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
+from support.samples import CORPUS, SAMPLES, STABLE_SAMPLES, name_of
+
+IDS = [name_of(sample) for sample in SAMPLES]
+
+
+def area_of(sample: Event | Pulse) -> object:
+    return AREAS[name_of(sample).partition(".")[0]]
+
+
+@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
+def test_stored_bytes_decode_to_the_same_value(sample: Event | Pulse) -> None:
+    data = (CORPUS / f"{name_of(sample)}.bin").read_bytes()
+    assert msgpack_codec.decode(data, area_of(sample)) == sample
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=IDS)
+def test_what_is_sent_today_arrives(sample: Event | Pulse) -> None:
+    assert msgpack_codec.decode(msgpack_codec.encode(sample), area_of(sample)) == sample
+
+
+def test_every_type_has_a_sample() -> None:
+    types = {kind for union in AREAS.values() for kind in (typing.get_args(union) or (union,))}
+    assert types == {type(sample) for sample in SAMPLES}
+
+
+def test_corpus_and_documentation_list_exactly_the_stable_events() -> None:
+    stable = {kind_of(kind) for kind in STABLE_EVENTS}
+    assert {path.stem for path in CORPUS.iterdir()} == stable
+    page = (Path(__file__).parents[3] / "docs" / "events.md").read_text()
+    assert set(re.findall(r"^\| `([\w.]+)`", page, re.MULTILINE)) == stable
+
+
+@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
+def test_no_field_of_a_stable_event_is_removed(sample: Event) -> None:
+    stored = msgpack_codec.unpack((CORPUS / f"{name_of(sample)}.bin").read_bytes())
+    assert stored.keys() <= msgpack_codec.unpack(msgpack_codec.encode(sample)).keys()
+
+
+@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
+def test_samples_tell_fields_apart(sample: Event | Pulse) -> None:
+    """A default in a sample would prove nothing about its field. Fields younger than the bytes are at their default."""
+    data = msgpack_codec.unpack((CORPUS / f"{name_of(sample)}.bin").read_bytes())
+    for field in msgspec.structs.fields(sample):
+        if field.encode_name in data and field.default is not msgspec.NODEFAULT:
+            assert getattr(sample, field.name) != field.default, field.name
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=IDS)
+def test_a_field_of_a_newer_version_is_ignored(sample: Event | Pulse) -> None:
+    plain = msgpack_codec.unpack(msgpack_codec.encode(sample))
+    assert (
+        msgpack_codec.decode(msgpack_codec.pack({**plain, "from_the_future": [1, {"a": b"b"}]}), area_of(sample))
+        == sample
+    )
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=IDS)
+def test_fields_with_defaults_may_be_missing_others_not(sample: Event | Pulse) -> None:
+    plain = msgpack_codec.unpack(msgpack_codec.encode(sample))
+    for field in msgspec.structs.fields(sample):
+        without = msgpack_codec.pack({k: v for k, v in plain.items() if k != field.encode_name})
+        if field.required:
+            with pytest.raises(WireError, match=f"`{field.encode_name}`"):
+                msgpack_codec.decode(without, area_of(sample))
+        else:
+            msgpack_codec.decode(without, area_of(sample))
+
+
+@pytest.mark.parametrize("sample", [s for s in SAMPLES if isinstance(s, Event)], ids=kind_of)
+def test_the_subject_of_an_event_is_stored_and_tells_job_and_area(sample: Event) -> None:
+    subject = subject_of("job-1", sample)
+    job, area = job_and_area(subject)
+    assert (job, area) == job_and_area(f"live.{subject}") == ("job-1", kind_of(sample).partition(".")[0])
+    assert f"{subject.partition('.')[0]}.*.{area}.>" in STORED_SUBJECTS
+
+
+def test_all_areas_but_heartbeats_are_stored() -> None:
+    assert {subject.split(".")[2] for subject in STORED_SUBJECTS} == set(AREAS) - {"heartbeat"}
