@@ -60,7 +60,7 @@ def hecklers(scene: Scene) -> Iterator[list[int]]:
                 else:
                     # who was in world 0 knows the secret
                     done[1] += 1
-                    peer_authentication.dial(sock, Hello("job", "ring", 0, "b", 1, worker.name), "secret")
+                    peer_authentication.initiate(sock, Hello("job", "ring", 0, "b", 1, worker.name), "secret")
             while len(open_ones) > 20:
                 open_ones.pop(0).close()
         for sock in open_ones:
@@ -179,7 +179,7 @@ def in_place_of(rings: Rings, name: str, address: str, names: str) -> None:
 def test_a_stranger_in_a_members_place_is_reported_and_holds_nobody_up(
     name: str, hangs_up: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connect_neighbours, "HELLO_PATIENCE", 0.3)
+    monkeypatch.setattr(connect_neighbours, "HELLO_TIMEOUT", 0.3)
     rings, mute = Rings(), Mute(hangs_up=hangs_up)
     names = "abcd"
     rest = [n for n in names if n != name]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -17,83 +19,178 @@ from reknit.gossip.packets.message import Packet
 from reknit.runtime import msgpack_codec
 from reknit.security import authority
 from reknit.worker.agent.cluster.gossiping import Gossiping
-from reknit.worker.links import listener
+from reknit.worker.links import listener, peer_connection
 from reknit.worker.links.connect_neighbours import link_next, take_previous
-from reknit.worker.links.encrypted_socket import RECORD, EncryptedSocket
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import Link, LinkBroken
-from reknit.worker.links.mutual_tls import MutualTls
+from reknit.worker.links.mutual_tls import MAX_SEND, MutualTls
 from reknit.worker.links.peer_authentication import Hello
 from support.keys import JOB, Keys, Tap
 from support.parsers import SEEDS
 
-ONE, TWO = b"1" * 16, b"2" * 16
 WORDS = b"the weights of the model "
 
 
 @contextlib.contextmanager
-def linked(a: MutualTls, b: MutualTls, *, lanes: bool = False, held: int = 0) -> Iterator[tuple[Link, Link, Tap]]:
+def linked(
+    a: MutualTls, b: MutualTls, *, share_memory: bool = False, held: int = 0
+) -> Iterator[tuple[Link, Link, Tap]]:
     with contextlib.ExitStack() as stack:
 
         def closed(thing):
             return stack.enter_context(contextlib.closing(thing))
 
         arrived = threading.Event()
-        door = closed(listener.Listener(JOB, "b", "s", "127.0.0.1", arrived.set, tls=b))
+        server = closed(listener.Listener(JOB, "b", "s", "127.0.0.1", arrived.set, tls=b))
         for _ in range(held):
-            closed(socket.create_connection(split(door.address)))
-        tap, hello = closed(Tap(door.address)), Hello(JOB, "ring", 1, "a", 1, "b")
-        left = closed(link_next(tap.address, hello, "s", lambda: None, lambda: False, lanes=lanes, tls=a))
+            closed(socket.create_connection(split(server.address)))
+        tap, hello = closed(Tap(server.address)), Hello(JOB, "ring", 1, "a", 1, "b")
+        left = closed(link_next(tap.address, hello, "s", lambda: None, lambda: False, share_memory=share_memory, tls=a))
         yield (
             left,
-            closed(take_previous(door, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False)),
+            closed(take_previous(server, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False)),
             tap,
         )
 
 
-@pytest.mark.parametrize(("a", "b", "lanes"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)])
-def test_frames_arrive_and_can_be_read_on_the_wire_only_if_both_want_that(keys: Keys, a, b, lanes) -> None:
+@pytest.mark.parametrize(("a", "b", "share_memory"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)])
+def test_frames_arrive_and_can_be_read_on_the_wire_only_if_both_want_that(keys: Keys, a, b, share_memory) -> None:
     # all are sent before one is read: more than the kernel takes, so sends stop in the middle of records
-    payloads = [b"", WORDS, WORDS * 4000, *(os.urandom(size) for size in (RECORD - 40, RECORD + 1, 40 * RECORD, 1))]
-    with linked(MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), lanes=lanes) as (left, right, tap):
+    sizes = (MAX_SEND - 40, MAX_SEND + 1, 40 * MAX_SEND, 1)
+    payloads = [b"", WORDS, WORDS * 4000, *map(os.urandom, sizes)]
+    with linked(MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), share_memory=share_memory) as (
+        left,
+        right,
+        tap,
+    ):
         for payload in payloads:
             left.send(Kind.TOKEN, 0, 0, 0, payload)
         assert all(right.receive_payload(right.receive_header()) == payload for payload in payloads)
         assert (WORDS in tap.sent) == (not a and not b)
-        assert (right._incoming is not None) == lanes
+        assert (right._incoming is not None) == share_memory
 
 
-def wire(*texts: bytes, key: bytes = ONE) -> list[bytes]:
-    ours, theirs = socket.socketpair()
-    with EncryptedSocket(ours, key, TWO) as sock, theirs:
-        return [sock.sendall(text) or theirs.recv(999) for text in texts]
+@contextlib.contextmanager
+def tls_pair(keys: Keys) -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Yield the client and the server of a TLS connection."""
+    tls = MutualTls(keys["node"], JOB)
+    near, far = socket.socketpair()
+    with ThreadPoolExecutor(1) as pool:
+        accepted = pool.submit(tls.accept, far)
+        with tls.connect(near, near) as client, accepted.result() as server:
+            yield client, server
 
 
-def test_a_record_that_is_changed_repeated_left_out_or_sent_back_does_not_open() -> None:
-    first, second, third = wire(b"one", b"two", b"three")
-    flipped = [(int.from_bytes(second) ^ 1 << bit).to_bytes(len(second)) for bit in range(8 * len(second))]
-    for bad in (first, third, wire(b"one", b"two", key=TWO)[1], *flipped):
-        ours, theirs = socket.socketpair()
-        with EncryptedSocket(ours, TWO, ONE) as sock, theirs:
-            theirs.sendall(first + bad + third)
-            assert sock.recv(9) == b"one"
+def intercept(receiver: socket.socket) -> bytes:
+    """Remove and return the ciphertext that is waiting for `receiver`."""
+    return socket.socket.recv(receiver, 1 << 20)
+
+
+def inject(sender: socket.socket, ciphertext: bytes) -> None:
+    socket.socket.sendall(sender, ciphertext)
+
+
+def record(sender: socket.socket, receiver: socket.socket, plaintext: bytes) -> bytes:
+    sender.sendall(plaintext)
+    return intercept(receiver)
+
+
+RECORD_BITS = 8 * (5 + len(b"two") + 1 + 16)  # The header, the plaintext, the content type and the tag.
+
+
+def test_modified_replayed_dropped_or_reflected_record_is_rejected(keys: Keys) -> None:
+    with tls_pair(keys) as other:
+        foreign = [record(*other, text) for text in (b"one", b"two")][1]
+    for attack in ("replayed", "dropped", "reflected", "foreign", *range(RECORD_BITS)):
+        with tls_pair(keys) as (client, server):
+            # The third message is long enough to complete a record whose length field was increased.
+            first, second, third = (record(client, server, text) for text in (b"one", b"two", bytes(20_000)))
+            assert 8 * len(second) == RECORD_BITS
+            reflected = [record(server, client, text) for text in (b"one", b"two")][1]
+            if isinstance(attack, int):
+                bad = (int.from_bytes(second) ^ 1 << attack).to_bytes(len(second))
+            else:
+                bad = {"replayed": first, "dropped": b"", "reflected": reflected, "foreign": foreign}[attack]
+            inject(client, first + bad + third)
+            assert server.recv(9) == b"one"
             for _ in range(2):
-                with pytest.raises(OSError, match="forged"):
-                    sock.recv(9)
+                with pytest.raises(OSError, match="TLS record") as rejected:
+                    server.recv(9)
+                assert rejected.value.errno == errno.EBADMSG, attack
 
 
-def test_a_file_is_encrypted_too_and_may_come_byte_by_byte(tmp_path) -> None:
+def test_file_is_encrypted_and_may_arrive_byte_by_byte(keys: Keys, tmp_path) -> None:
     (tmp_path / "file").write_bytes(WORDS)
-    ours, theirs = socket.socketpair()
-    with EncryptedSocket(ours, ONE, ONE) as sock, theirs, (tmp_path / "file").open("rb") as file:
-        sock.sendfile(file)
-        sent = theirs.recv(999)
+    with tls_pair(keys) as (client, server), (tmp_path / "file").open("rb") as file:
+        client.sendfile(file)
+        sent = intercept(server)
         assert WORDS not in sent
         for byte in sent:
             with pytest.raises(BlockingIOError):
-                sock.recv(1, socket.MSG_DONTWAIT)
-            theirs.send(bytes([byte]))
-        assert sock.recv(3) + sock.recv(99) == WORDS
+                server.recv(1, socket.MSG_DONTWAIT)
+            inject(client, bytes([byte]))
+        assert server.recv(3) + server.recv(99) == WORDS
+
+
+def test_pending_reports_input_that_tls_has_buffered(keys: Keys) -> None:
+    with tls_pair(keys) as (client, server):
+        client.sendall(b"ab")
+        client.sendall(b"c")
+        for expected in (b"a", b"b", b"c"):  # In the kernel, in a decrypted record, and in an undecrypted record.
+            assert peer_connection.pending(server)
+            assert server.recv(1) == expected
+        assert not peer_connection.pending(server)
+
+
+def test_link_reports_a_frame_that_tls_has_buffered(keys: Keys) -> None:
+    with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB)) as (left, right, _):
+        left.send_with_next(Kind.TOKEN, 0, 0, 0, memoryview(WORDS))
+        left.send_with_next(Kind.TOKEN, 0, 1, 0, memoryview(WORDS))  # Both frames are in one TLS record.
+        left.send(Kind.TOKEN, 0, 2, 0)
+        right.receive_payload(right.receive_header())
+        assert right.has_buffered_input
+        for _ in range(2):
+            right.receive_payload(right.receive_header())
+        assert not right.has_buffered_input
+
+
+def test_both_ends_can_send_and_receive_concurrently(keys: Keys) -> None:
+    sent = [os.urandom(8 * MAX_SEND) for _ in range(2)]
+    received = [bytearray(len(data)) for data in sent]
+    with ThreadPoolExecutor(4) as pool, tls_pair(keys) as ends:
+        calls = [pool.submit(end.sendall, data) for end, data in zip(ends, sent, strict=True)]
+        for end, buffer in zip(reversed(ends), received, strict=True):
+            calls.append(pool.submit(peer_connection.receive_into, end, memoryview(buffer)))
+        for call in calls:
+            call.result()
+    assert received == sent
+
+
+def test_shutdown_interrupts_a_blocked_send_and_a_blocked_receive(keys: Keys) -> None:
+    with ThreadPoolExecutor(2) as pool, tls_pair(keys) as (client, server):
+        receiving, sending = pool.submit(client.recv, 1), pool.submit(client.sendall, bytes(40 * MAX_SEND))
+        server.recv(1)  # The send has started, and cannot finish because the server reads no more.
+        peer_connection.shutdown(client)
+        assert receiving.result() == b""
+        assert isinstance(sending.exception(), BrokenPipeError)
+
+
+def test_forked_child_cannot_send_and_its_close_does_not_affect_the_parent(keys: Keys) -> None:
+    with tls_pair(keys) as (client, server):
+        child = os.fork()
+        if not child:
+            status = 0
+            try:
+                with client, server:
+                    client.sendall(b"child")
+            except OSError as error:
+                status = error.errno
+            finally:
+                os._exit(status)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == errno.EBADF
+        assert not peer_connection.pending(server)
+        client.sendall(WORDS)
+        assert server.recv(99) == WORDS
 
 
 @pytest.mark.parametrize("key", ["expired", "neighbour", "reader", "foreign", "revoked"])

@@ -49,9 +49,9 @@ async def read_log(url: str, key: str, timeout: float = 30) -> list:
 def dial(address: str, key: str, secret: str) -> None:
     with (
         socket.create_connection(split(address), 60) as plain,
-        MutualTls(key, JOB).dial(plain, plain) if key else plain as sock,
+        MutualTls(key, JOB).connect(plain, plain) if key else plain as sock,
     ):
-        peer_authentication.dial(sock, Hello(JOB, "file", 1 << 62, "x", 1, "n-0"), secret)
+        peer_authentication.initiate(sock, Hello(JOB, "file", 1 << 62, "x", 1, "n-0"), secret)
 
 
 def play(address: str, recorded: bytes) -> None:

@@ -53,7 +53,6 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.services.monitor.page_server import actions
     from reknit.worker.collective import buffer_schema, pieces, resend_result, step_agreement
     from reknit.worker.links import frames, mutual_tls, peer_authentication, peer_connection
-    from reknit.worker.links.encrypted_socket import EncryptedSocket
     from reknit.worker.ring import recovery_decision
     from reknit.worker.state import serialization, value_bytes
     from reknit.worker.state.tracked import Tracked
@@ -139,7 +138,7 @@ authority.create(FOLDER)
 KEY = key_file.key_path(FOLDER)
 TLS = mutual_tls.MutualTls(str(KEY), "j")
 ((AUTHORITY, MINE),) = TLS._credentials().items()
-OFFER = mutual_tls._Session(MINE, server=False).step(b"")
+OFFER = mutual_tls._Handshake(MINE, server=False).step(b"")
 HELLO = peer_authentication.Hello("j", "ring", 1, "a", 1, "b")
 SHAPE = pieces.Shape((pieces.Section("f4", 0, 8, 4),), b"a").encode()
 
@@ -148,7 +147,9 @@ def records(data: bytes) -> None:
     theirs, ours = socket.socketpair()
     with theirs:
         theirs.sendall(data[:60_000])
-    with EncryptedSocket(ours, bytes(16), bytes(16)) as sock:
+    client, server = (mutual_tls._Handshake(MINE, server=side) for side in (False, True))
+    server.step(client.step(server.step(client.step(b""))))
+    with server.wrap(ours) as sock:
         assert not sock.recv(9), "forged without the key"
 
 
@@ -164,8 +165,8 @@ def gossip(data: bytes) -> None:
 add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHORITY: OFFER}}))
 add(
     "tls answer",
-    lambda data: TLS.dial(None, peer(data)),
-    codec.pack({"authority": AUTHORITY, "tls": mutual_tls._Session(MINE, server=True).step(OFFER)}),
+    lambda data: TLS.connect(None, peer(data)),
+    codec.pack({"authority": AUTHORITY, "tls": mutual_tls._Handshake(MINE, server=True).step(OFFER)}),
 )
 add(
     "hello",
@@ -174,11 +175,11 @@ add(
 )
 add(
     "hello answer",
-    lambda data: peer_authentication.dial(peer(data), HELLO, "s"),
-    codec.pack({"nonce": b"n", "proof": b"p", "door": "d"}),
+    lambda data: peer_authentication.initiate(peer(data), HELLO, "s"),
+    codec.pack({"nonce": b"n", "proof": b"p", "handoff": "d"}),
     codec.pack({"refused": "no"}),
 )
-add("records", records, struct.pack("<II", 1, 1) + bytes(33), raises=(OSError,))
+add("records", records, b"\x17\x03\x03\x00\x21" + bytes(33), raises=(OSError,))
 add(
     "frame",
     lambda data: frames.unpack(frames.seal(data.ljust(frames.HEADER.size)[: frames.HEADER.size])),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from reknit.config.child_process_env import RunContext
 from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.peer_server import SideServer
+from reknit.worker.links.peer_connection import SideServer
 from reknit.worker.restart import snapshot_transfer
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class SnapshotStore:
 
             tls = MutualTls.of(context)
             self._listener = Listener(
-                context.job, context.node, context.secret, context.host, self._accept, lanes=False, tls=tls
+                context.job, context.node, context.secret, context.host, self._accept, share_memory=False, tls=tls
             )
         return self._listener.address if self._listener is not None else ""
 

@@ -383,4 +383,5 @@ def _readable(milliseconds: int | None, *sources: Link | Arrivals) -> list[int]:
     poll = select.poll()
     for source in sources:
         poll.register(source.fileno(), select.POLLIN)
-    return [fd for fd, _ in poll.poll(milliseconds)]
+    buffered = [source.fileno() for source in sources if isinstance(source, Link) and source.has_buffered_input]
+    return buffered + [fd for fd, _ in poll.poll(0 if buffered else milliseconds)]

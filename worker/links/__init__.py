@@ -1,1 +1,9 @@
-"""Connections between neighbours in the ring: who may connect, how bytes travel, on one machine through memory."""
+"""Authenticated connections between workers and agents, over TCP, mutual TLS or shared memory.
+
+`listener` accepts all incoming connections. `mutual_tls` (in a secured cluster) and `peer_authentication` then verify
+the peer. A ring connection becomes a `link`, which carries `frames` and may use `shared_memory`; `connect_neighbours`
+opens the two links of a worker. All other traffic, such as state transfer, uses `peer_connection`.
+
+Agents do not load NumPy at startup, so `tcp`, `mutual_tls`, `peer_authentication` and `peer_connection` must not
+import it.
+"""

@@ -1,32 +1,129 @@
-"""Link a worker to its two neighbours in one generation: dial the next, take the connection of the previous."""
+"""Opens and closes a worker's two ring links for one generation.
+
+Each worker connects to the next worker in the ring and accepts the connection from the previous one.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import Member
+from reknit.run.ring_repair_without_broker import name_in_ring
 from reknit.runtime.errors import ReknitError
 
 from . import peer_authentication
-from .connect import SLICE, connect
 from .link import Link, LinkBroken
 from .listener import Listener
 from .mutual_tls import MutualTls
 from .peer_authentication import Hello, Refused
-from .shared_memory_setup import Offer
+from .shared_memory import Offer
+from .tcp import POLL_INTERVAL, connect
 
-_RETRY = 0.02
-CONNECT_PATIENCE = 1.5
-"""Seconds until a host that does not answer at all is reported: the kernel answers, however busy the process is, and it
-asks again after a second."""
-HELLO_PATIENCE = 10.0
-"""Seconds until a peer is reported that is connected and does not finish its hello: a process may be busy."""
+_RETRY_DELAY = 0.02
+CONNECT_TIMEOUT = 1.5
+"""Seconds to wait for a TCP connection. The kernel accepts it even if the peer is busy, and retransmits after 1 s."""
+HELLO_TIMEOUT = 10.0
+"""Seconds to wait for the handshake. It takes longer than connecting, because the peer's process may be busy."""
 
 
 class WorldMoved(ReknitError):
-    """A newer world exists: what we were doing for the old one is over. All that waits for peers raises it."""
+    """The membership has changed. Every operation that waits for peers of the old generation raises this error."""
+
+
+class Neighbours:
+    """The links to the previous and the next worker. Both are None if this is the only worker.
+
+    Args:
+        context: This worker's configuration.
+        listener: This worker's listener, or None if the job cannot have other workers.
+        wait: Blocks for at most the given seconds, until a connection arrives or the membership changes.
+        moved: Returns whether the membership has changed.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        *,
+        listener: Listener | None,
+        wait: Callable[[float], None],
+        moved: Callable[[], bool],
+    ) -> None:
+        self.previous: Link | None = None
+        self.following: Link | None = None
+        self._context = context
+        self._listener = listener
+        self._wait = wait
+        self._moved = moved
+
+    def link(self, members: Sequence[Member], incarnation: int, generation: int, without: tuple[str, ...] = ()) -> None:
+        """Close the current links, connect to the next worker, and accept the connection from the previous one.
+
+        `without` names the failed workers of this generation, which `members` does not include.
+        """
+        self.close()
+        if len(members) == 1:
+            return
+        assert self._listener is not None
+        context = self._context
+        place = [m.worker for m in members].index(context.worker)
+        previous, following = members[place - 1], members[(place + 1) % len(members)]
+        self._listener.forget_before(generation)
+        me = name_in_ring(context.worker, without)
+        greeting = Hello(context.job, "ring", generation, me, incarnation, following.worker)
+        self.following = link_next(
+            following.address,
+            greeting,
+            context.secret,
+            self._send_failed,
+            self._moved,
+            share_memory=context.lanes,
+            tls=MutualTls.of(context),
+        )
+        self.previous = take_previous(
+            self._listener,
+            generation,
+            name_in_ring(previous.worker, without),
+            on_error=self._send_failed,
+            wait=self._wait,
+            moved=self._moved,
+        )
+        if self._moved():
+            raise WorldMoved("a newer world arrived while linking")
+
+    def drain(self) -> None:
+        """Wait until the kernel has accepted all frames, the link is aborted, or the membership changes."""
+        following = self.following
+        while following is not None and not following.drain(POLL_INTERVAL):
+            if following.aborted or self._moved():
+                return
+
+    def bye(self, step: int) -> None:
+        """Notify the next worker that this worker has finished the run."""
+        if self.following is not None:
+            self.following.bye(step)
+
+    def abort(self, before: int | None = None) -> None:
+        """Abort the links of generations earlier than `before`, or all links if it is None. Thread-safe."""
+        for link in (self.previous, self.following):
+            if link is not None and (before is None or link.generation < before):
+                link.abort()
+
+    def close(self) -> None:
+        """Close both links and release their resources."""
+        for link in (self.previous, self.following):
+            if link is not None:
+                link.close()
+        self.previous = self.following = None
+
+    def _send_failed(self) -> None:
+        # The ring thread may be blocked on the other link. Wake it without notifying that link's healthy peer.
+        previous = self.previous
+        if previous is not None:
+            previous.interrupt()
 
 
 def link_next(
@@ -36,37 +133,38 @@ def link_next(
     on_error: Callable[[], None],
     moved: Callable[[], bool],
     *,
-    lanes: bool = True,  # share memory with a worker on this host
+    share_memory: bool = True,  # Whether to offer shared memory to a worker on this host.
     tls: MutualTls | None = None,
 ) -> Link:
-    """Dial the next worker and introduce ourselves; waits as long as the world does not move.
+    """Connect to the next worker and authenticate.
 
-    A peer that refuses the connection is reported at once (its process is gone), one that does not answer after a
-    while. Whether it is dead or only the way to it is broken is for membership to say.
+    A refused connection is reported immediately, and an unresponsive peer after a timeout. The membership service
+    decides whether the peer has failed or is only unreachable.
 
     Raises:
-        LinkBroken: the peer's port is closed, it does not answer, or it refused us.
+        LinkBroken: The peer's port is closed, the peer does not respond, or one end rejected the other.
+        WorldMoved: The membership changed.
     """
 
-    def still_wanted() -> None:
+    def raise_if_cancelled() -> None:
         if moved():
             raise WorldMoved("a newer world arrived while connecting")
 
-    give_up = None
+    deadline = None
     while not moved():
         try:
-            sock = connect(address, CONNECT_PATIENCE, still_wanted)
+            sock = connect(address, CONNECT_TIMEOUT, raise_if_cancelled)
         except OSError as error:
             raise LinkBroken("next", str(error), unmade=True) from error
-        # counted from the first connection: a peer that accepts and closes, again and again, does not answer either
-        give_up = give_up or time.monotonic() + HELLO_PATIENCE
+        # Retries share one deadline, so a peer that repeatedly accepts and closes also times out.
+        deadline = deadline or time.monotonic() + HELLO_TIMEOUT
         offer = Offer()
         taken = False
         try:
             if tls is not None:
-                sock = tls.dial(sock, _Watched(sock, moved, give_up))
-            taken = peer_authentication.dial(
-                _Watched(sock, moved, give_up), greeting, secret, offer if lanes else _no_offer
+                sock = tls.connect(sock, _HandshakeSocket(sock, moved, deadline))
+            taken = peer_authentication.initiate(
+                _HandshakeSocket(sock, moved, deadline), greeting, secret, offer if share_memory else _no_offer
             )
         except Refused as error:
             sock.close()
@@ -74,11 +172,11 @@ def link_next(
                 break
             raise LinkBroken("next", str(error), unmade=True) from error
         except OSError as error:
-            # closed during the hello: overloaded or just dead; a dead one refuses the next dial
+            # The peer is overloaded or has just died. If it has died, the next attempt is refused.
             sock.close()
-            if time.monotonic() > give_up:
-                raise LinkBroken("next", f"no answer to the hello within {HELLO_PATIENCE:g} s", unmade=True) from error
-            time.sleep(_RETRY)
+            if time.monotonic() > deadline:
+                raise LinkBroken("next", f"no answer to the hello within {HELLO_TIMEOUT:g} s", unmade=True) from error
+            time.sleep(_RETRY_DELAY)
             continue
         except WorldMoved:
             sock.close()
@@ -86,38 +184,38 @@ def link_next(
         finally:
             outgoing = offer.settle(taken=taken)
         return Link(sock, "next", greeting.generation, on_error, outgoing=outgoing)
-    raise WorldMoved("a newer world arrived while dialling")
+    raise WorldMoved("a newer world arrived while connecting")
 
 
-def _no_offer(_door: str) -> bytes:
+def _no_offer(_name: str) -> bytes:
     return b""
 
 
-class _Watched:
-    """A connection during the hello, whose waiting ends when the world moves or patience does.
+class _HandshakeSocket:
+    """Wraps a socket during the handshake, so that receiving stops at a deadline or when the membership changes.
 
-    The connection is not given up for a short silence: the listener may have taken it already, and a second one
-    beside it would break the link that was just made.
+    A short delay must not cause a reconnect. The peer may already have accepted this connection, and a second
+    connection would break the link that it has just established.
     """
 
-    def __init__(self, sock: socket.socket, moved: Callable[[], bool], give_up: float) -> None:
+    def __init__(self, sock: socket.socket, moved: Callable[[], bool], deadline: float) -> None:
         self._sock = sock
         self._moved = moved
-        self._give_up = give_up
+        self._deadline = deadline
 
     def sendall(self, data: bytes) -> None:
-        # a hello is far smaller than the kernel's buffer
+        # This does not block in practice, because a handshake message is much smaller than the socket buffer.
         self._sock.setblocking(True)
         self._sock.sendall(data)
 
     def recv(self, count: int) -> bytes:
-        self._sock.settimeout(SLICE)
+        self._sock.settimeout(POLL_INTERVAL)
         while True:
             with contextlib.suppress(TimeoutError):
                 return self._sock.recv(count)
             if self._moved():
                 raise WorldMoved("a newer world arrived during the hello")
-            if time.monotonic() > self._give_up:
+            if time.monotonic() > self._deadline:
                 raise TimeoutError("no answer")
 
 
@@ -127,13 +225,13 @@ def take_previous(
     worker: str,
     *,
     on_error: Callable[[], None],
-    wait: Callable[[float], None],  # blocks until something arrived or the world moved, or so many seconds
+    wait: Callable[[float], None],  # Blocks until a connection arrives, the membership changes, or a timeout.
     moved: Callable[[], bool],
 ) -> Link:
     """Wait for the previous worker's authenticated connection."""
     while not moved():
         arrived = listener.take("ring", generation, worker)
         if arrived is not None:
-            return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.lane)
-        wait(SLICE)  # what comes between the look and the wait wakes nobody
+            return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)
+        wait(POLL_INTERVAL)  # The timeout covers a connection that arrives between the check and the wait.
     raise WorldMoved("a newer world arrived while waiting for the previous worker")

@@ -1,13 +1,13 @@
-"""Frames on a ring link: a fixed header and a payload.
+"""The wire format of a ring link: each frame is a fixed-size header and a payload.
 
-Header, little endian, 40 bytes: magic `RKN3`, kind u8, lane u8, 2 bytes zero, generation u32, piece u32, coverage u32,
-length u32, step i64, payload check u32, header check u32. `coverage` counts the slots that are summed up in the
-payload; only a final piece that covers all slots of a step is ever applied. `lane` is 1 if the payload does not follow
-but lies in memory that both sides share.
+The header has 40 bytes, little endian: magic `RKN3`, kind u8, shared u8, 2 zero bytes, generation u32, piece u32,
+coverage u32, length u32, step i64, payload checksum u32, header checksum u32. `coverage` is the number of slots
+(micro-batches) that are summed in the payload. Only a final chunk that covers all slots of a step is applied. `shared`
+is 1 if the payload is in shared memory instead of following the header.
 
-The checks are the low 32 bits of xxh3-64. That of the header covers all before it: a length in which one bit is wrong
-would have the receiver wait for ever. A payload of less than `CHECKED` bytes has its own (0 otherwise): agreements and
-roll calls must not rest on TCP's checksum. Results of any size are compared by the result chain.
+A checksum is the low 32 bits of xxh3-64. The header checksum covers all preceding fields, because a corrupted length
+could block the receiver forever. Payloads smaller than `CHECKED` bytes have their own checksum, so that control
+messages do not depend on TCP's weak checksum. Results of any size are verified by the rolling hash of the results.
 """
 
 from __future__ import annotations
@@ -26,62 +26,62 @@ _CHECK = struct.Struct("<I")
 CHECKED = 16 << 10
 MAX_PAYLOAD = 64 << 20
 PIECE = 256 << 10
-"""Bytes of a piece: large enough for the system calls, small enough to stay in the cache while it is summed."""
+"""The chunk size in bytes. It amortizes system calls, and a chunk still stays in the CPU cache while it is summed."""
 LARGE_PIECE = 512 << 10
-"""Bytes of a piece of a flat buffer of at least `LARGE` bytes: there are more than enough of them for all links."""
+"""The chunk size for flat buffers of at least `LARGE` bytes, which have enough chunks to keep all links busy."""
 LARGE = 16 << 20
 
 
 class Kind(enum.IntEnum):
-    """What a frame carries."""
+    """The type of a frame."""
 
     REDUCE = 1
-    """A piece on its way from the first to the last active, partly summed."""
+    """A partially summed chunk, sent from the first active worker toward the last."""
     FINAL = 2
-    """A finished piece on its way round."""
+    """A fully reduced chunk, forwarded around the ring."""
     TOKEN = 3
-    """Roll call or end-of-run token."""
+    """A token of the recovery handshake or of the end of the run."""
     RESEND = 4
-    """A piece of the furthest result, for members that lack it."""
+    """A chunk of the latest result, for workers that did not receive it."""
     SHAPE = 6
-    """What the flat buffers of this step hold, if it is not what those of the step before held."""
+    """The layout of this step's flat buffers, sent if it differs from that of the previous step."""
     BYE = 5
-    """The sender has finished the run and knows that everybody has the last result."""
+    """The sender has finished the run and knows that all workers have the last result."""
 
 
 _KINDS = {kind.value: kind for kind in Kind}
 
 
 class Header(msgspec.Struct, frozen=True):
-    """Decoded frame header."""
+    """A decoded frame header."""
 
     kind: Kind
     generation: int
     step: int
     piece: int
     coverage: int
-    length: int  # the payload's size in bytes
-    lane: bool = False  # it is in the shared memory
-    check: int = 0  # the payload's check, 0 if it has none
+    length: int  # The payload's size in bytes.
+    shared: bool = False  # Whether the payload is in shared memory.
+    check: int = 0  # The payload's checksum, or 0 if it has none.
 
     def pack(self) -> bytes:
         """Encode to `HEADER.size` bytes."""
-        fields = (self.kind, self.lane, self.generation, self.piece, self.coverage, self.length, self.step, self.check)
-        return seal(HEADER.pack(MAGIC, *fields, 0))
+        fields = (self.kind, self.shared, self.generation, self.piece, self.coverage, self.length, self.step)
+        return seal(HEADER.pack(MAGIC, *fields, self.check, 0))
 
 
 def check(data: bytes | bytearray | memoryview) -> int:
-    """Return the check of some bytes."""
+    """Return the checksum of `data`."""
     return xxhash.xxh3_64_intdigest(data) & 0xFFFFFFFF
 
 
 def check_of(payload: memoryview) -> int:
-    """Return the check that a frame with this payload carries: 0 if it is empty or long."""
+    """Return the checksum field for a payload, which is 0 if the payload is empty or large."""
     return check(payload) if 0 < payload.nbytes < CHECKED else 0
 
 
 def seal(header: bytes) -> bytes:
-    """Return an encoded header with the right header check at its end."""
+    """Return an encoded header with its header checksum filled in."""
     fields = header[: -_CHECK.size]
     return fields + _CHECK.pack(check(fields))
 
@@ -90,10 +90,9 @@ def unpack(data: bytes | bytearray | memoryview) -> Header:
     """Decode a header.
 
     Raises:
-        WireError: wrong magic, unknown kind or a length beyond `MAX_PAYLOAD`: the peer does not speak this protocol; or
-            the header was damaged on its way.
+        WireError: The header is corrupted, or has a wrong magic, an unknown kind or a length above `MAX_PAYLOAD`.
     """
-    magic, kind, lane, generation, piece, coverage, length, step, of_payload, of_header = HEADER.unpack(data)
+    magic, kind, shared, generation, piece, coverage, length, step, of_payload, of_header = HEADER.unpack(data)
     if magic != MAGIC:
         raise WireError(f"ring frame with magic {bytes(magic)!r}, expected {MAGIC!r}")
     if of_header != check(memoryview(data)[: -_CHECK.size]):
@@ -103,4 +102,4 @@ def unpack(data: bytes | bytearray | memoryview) -> Header:
         raise WireError(f"ring frame of unknown kind {kind}")
     if length > MAX_PAYLOAD:
         raise WireError(f"ring frame of {length} bytes, more than {MAX_PAYLOAD}")
-    return Header(known, generation, step, piece, coverage, length, bool(lane), of_payload)
+    return Header(known, generation, step, piece, coverage, length, bool(shared), of_payload)

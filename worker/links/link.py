@@ -1,11 +1,11 @@
-"""One TCP connection to a ring neighbour: ordered sends that never block, receives that can be aborted at once.
+"""A connection to a ring neighbor, with ordered non-blocking sends and receives that can be aborted.
 
-Use: `link.send(...)` returns a ticket; a buffer handed in must stay unchanged until `link.done >= ticket`.
-`link.abort()` may be called from any thread: it shuts the socket down, which frees every blocked thread.
+`Link.send` returns a ticket, and the caller must not modify the payload until `link.done >= ticket`. Any thread may
+call `Link.abort`, which shuts down the socket and thereby interrupts all blocked calls.
 
-Between two workers of one host, larger payloads pass through memory that both share (`lane`); headers, small payloads
-and the end of the peer still come through the socket. Then a payload can be made where the next worker reads it
-(`reserve`, `send_reserved`) and used where the worker before has put it (`payload`, `release`).
+Between workers on the same host, large payloads go through shared memory, while headers and small payloads still use
+the socket. To avoid copies, the sender can then compute a payload in place (`reserve`, `send_reserved`), and the
+receiver can read it in place (`payload`, `release`).
 """
 
 from __future__ import annotations
@@ -22,35 +22,36 @@ import numpy as np
 from reknit.runtime.errors import ReknitError, WireError
 from reknit.runtime.large_buffers import Buffer
 
-from . import frames, long_path, shared_memory
+from . import frames, shared_memory, tcp
 from .frames import Header, Kind
+from .mutual_tls import TlsSocket
 
 SOCKET_BUFFER = 4 << 20
-SILENCE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
-"""Seconds of silence until the peer's kernel is asked, seconds between questions, and how many may stay unanswered.
+KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
+"""The idle seconds before the first TCP keepalive probe, the seconds between probes, and the number of probes.
 
-A link whose path is lost without a reset, also in one direction only, is noticed by its receiving end after 4 s. The
-sending end has data under way and would ask for a quarter of an hour; no limit is set on that, since data also stays
-under way while a healthy peer computes and does not read.
+With these values, the receiver detects within 4 s that the network path is lost, even in one direction only. The sender
+has unacknowledged data and would retransmit for about 15 minutes. It has no timeout, because data also remains unsent
+while a healthy peer is computing and does not read.
 """
 
 
 class LinkBroken(ReknitError):
-    """The connection to a neighbour is gone, or it broke the protocol: raised by all that sends or receives."""
+    """The connection to a neighbor failed, or the neighbor violated the protocol."""
 
     def __init__(self, side: str, reason: str, *, orderly: bool = False, unmade: bool = False) -> None:
         super().__init__(f"link to the {side} worker: {reason}")
         self.side = side  # "previous" or "next"
         self.reason = reason
-        self.orderly = orderly  # the peer said BYE before it closed
-        self.unmade = unmade  # there was no connection yet, and there is none to be had
+        self.orderly = orderly  # The peer sent BYE before it closed the connection.
+        self.unmade = unmade  # The connection could not be established.
 
 
 class Link:
     """A link to the previous or the next worker of one generation.
 
-    A send is tried at once in the calling thread; what cannot go goes through the link's sender thread (started when
-    first needed), so a slow peer never blocks the caller. Without a lane all goes through the socket.
+    A send is first attempted on the calling thread. If it would block, a sender thread, which is started on demand,
+    completes it. A slow peer therefore never blocks the caller.
     """
 
     def __init__(
@@ -58,19 +59,19 @@ class Link:
         sock: socket.socket,
         side: str,  # "previous" or "next"
         generation: int,
-        on_error: Callable[[], None],  # called by the sender thread when the connection fails
+        on_error: Callable[[], None],  # Called on the sender thread when the connection fails.
         *,
         outgoing: shared_memory.Outgoing | None = None,
         incoming: shared_memory.Incoming | None = None,
     ) -> None:
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # a size that is asked for is cut to 208 KiB on most machines, and grows no more: too little for a long path
-        for option in () if long_path.is_long(sock) else (socket.SO_SNDBUF, socket.SO_RCVBUF):
+        # Setting a buffer size disables autotuning, and most systems cap it at 208 KiB, too little for high latency.
+        for option in () if tcp.has_high_latency(sock) else (socket.SO_SNDBUF, socket.SO_RCVBUF):
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in SILENCE.items():
+        for name, value in KEEPALIVE.items():
             if hasattr(socket, name):
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         self.side = side
@@ -82,7 +83,7 @@ class Link:
         self._aborted = self._freed = False
         self._outgoing = outgoing
         self._incoming = incoming
-        self._in_lane = False
+        self._payload_is_shared = False
         self._check = 0
         self._kept = b""
         self._queue: collections.deque[_Frame] = collections.deque()
@@ -95,41 +96,45 @@ class Link:
 
     @property
     def aborted(self) -> bool:
-        """True once the link was given up."""
+        """Whether the link has been aborted."""
         return self._aborted
+
+    @property
+    def has_buffered_input(self) -> bool:
+        """Whether TLS has buffered received data, which polling `fileno()` does not report."""
+        return isinstance(self._sock, TlsSocket) and self._sock.has_buffered_input
 
     # ------------------------------------------------------------------------------------------------ sending
 
     def send(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview | bytes = b"") -> int:
-        """Send one frame, in order, without blocking; returns its ticket: `done` tells when the payload may change."""
+        """Send a frame without blocking. The payload must not change until `done` reaches the returned ticket."""
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
-        in_lane = self._outgoing is not None and shared_memory.LEAST <= view.nbytes <= shared_memory.CHUNK
-        check = 0 if in_lane else frames.check_of(view)
-        header = memoryview(Header(kind, self.generation, step, piece, coverage, view.nbytes, in_lane, check).pack())
-        if in_lane:
+        shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
+        check = 0 if shared else frames.check_of(view)
+        header = memoryview(Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check).pack())
+        if shared:
             return self._issue(_Frame([header], view))
         return self._issue(_Frame([header, view] if view.nbytes else [header]))
 
     def send_with_next(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview) -> None:
-        """Keep a copy of a small frame until the next one is sent: one packet, and the peer wakes up once."""
+        """Copy a small frame and send it together with the next frame, so that the peer wakes up only once."""
         header = Header(kind, self.generation, step, piece, coverage, payload.nbytes, check=frames.check_of(payload))
         self._kept += header.pack() + payload
 
     def reserve(self, size: int) -> Buffer | None:
-        """Give a place in the lane for the next payload, to be written now and sent by `send_reserved`.
+        """Return a shared-memory buffer for the next payload, which the caller fills and sends with `send_reserved`.
 
-        None if there is no lane, no chunk of it is free or frames are waiting: then it is made elsewhere and sent by
-        `send`.
+        Returns None if shared memory is unavailable or full, or if frames are queued. The caller then uses `send`.
         """
-        if self._outgoing is None or not shared_memory.LEAST <= size <= shared_memory.CHUNK or self.done != self.issued:
+        if self._outgoing is None or not shared_memory.fits(size) or self.done != self.issued:
             return None
         return self._outgoing.chunk(size)
 
     def send_reserved(self, kind: Kind, step: int, piece: int, coverage: int, size: int) -> int:
-        """Send what was written into the place that `reserve` gave; see `send`."""
+        """Send the payload that was written to the buffer from `reserve`, and return its ticket."""
         assert self._outgoing is not None
         self._outgoing.filled()
-        header = memoryview(Header(kind, self.generation, step, piece, coverage, size, lane=True).pack())
+        header = memoryview(Header(kind, self.generation, step, piece, coverage, size, shared=True).pack())
         return self._issue(_Frame([header]))
 
     def _issue(self, frame: _Frame) -> int:
@@ -152,7 +157,7 @@ class Link:
         return frame.ticket
 
     def _try(self, frame: _Frame) -> bool:
-        """Send without blocking; False if something of the frame is left."""
+        """Send as much as possible without blocking, and return whether the whole frame was sent."""
         if not self._place(frame):
             return False
         try:
@@ -164,16 +169,16 @@ class Link:
         return not frame.parts
 
     def _place(self, frame: _Frame) -> bool:
-        """Copy a payload that goes through the lane into it; False while no chunk is free."""
-        if frame.for_lane is None:
+        """Copy the frame's shared-memory payload, if it has one, to a free chunk. Return False if no chunk is free."""
+        if frame.shared_payload is None:
             return True
         assert self._outgoing is not None
-        place = self._outgoing.chunk(frame.for_lane.nbytes)
+        place = self._outgoing.chunk(frame.shared_payload.nbytes)
         if place is None:
             return False
-        place[:] = np.frombuffer(frame.for_lane, np.uint8)
+        place[:] = np.frombuffer(frame.shared_payload, np.uint8)
         self._outgoing.filled()
-        frame.for_lane = None
+        frame.shared_payload = None
         return True
 
     def _run(self) -> None:
@@ -197,7 +202,7 @@ class Link:
                 self._on_error()
                 return
             with self._cv:
-                if not self._queue:  # aborted meanwhile
+                if not self._queue:  # The link was aborted during the send.
                     return
                 self._queue.popleft()
                 self.done = frame.ticket
@@ -206,7 +211,7 @@ class Link:
     # ---------------------------------------------------------------------------------------------- receiving
 
     def receive_header(self) -> Header:
-        """Wait for the next frame's header; a peer that has said BYE is a `LinkBroken` that is `orderly`."""
+        """Wait for the next frame's header. A BYE frame raises `LinkBroken` with `orderly` set."""
         self._receive(memoryview(self._header))
         try:
             header = frames.unpack(self._header)
@@ -216,14 +221,14 @@ class Link:
             raise LinkBroken(self.side, f"frame of generation {header.generation} in {self.generation}")
         if header.kind is Kind.BYE:
             raise LinkBroken(self.side, "finished", orderly=True)
-        if header.lane and (self._incoming is None or not shared_memory.LEAST <= header.length <= shared_memory.CHUNK):
-            raise LinkBroken(self.side, f"protocol: {header} is not for the lane")
-        self._in_lane, self._check = header.lane, header.check
+        if header.shared and (self._incoming is None or not shared_memory.fits(header.length)):
+            raise LinkBroken(self.side, f"protocol: {header} is invalid for shared memory")
+        self._payload_is_shared, self._check = header.shared, header.check
         return header
 
     def receive_into(self, view: memoryview) -> None:
-        """Fill `view`, as long as the payload is, with the payload of the header just received."""
-        if not self._in_lane:
+        """Receive the current frame's payload into `view`, which must have the payload's size."""
+        if not self._payload_is_shared:
             self._receive_checked(view)
             return
         assert self._incoming is not None
@@ -231,22 +236,22 @@ class Link:
         self.release()
 
     def receive_payload(self, header: Header) -> bytes:
-        """Receive a frame's whole payload as new bytes."""
+        """Receive the current frame's payload and return a copy."""
         data = bytearray(header.length)
         self.receive_into(memoryview(data))
         return bytes(data)
 
     def payload(self, place: Buffer) -> Buffer:
-        """Receive the payload of the last header: in the lane (read-only, until `release`), or else in `place`."""
-        if self._incoming is not None and self._in_lane:
+        """Return the current frame's payload, either in `place` or in shared memory (read-only, until `release`)."""
+        if self._incoming is not None and self._payload_is_shared:
             return self._incoming.payload(place.nbytes)
         self._receive_checked(place.data)
         return place
 
     def release(self) -> None:
-        """What `payload` gave is not needed any more."""
-        if self._incoming is not None and self._in_lane:
-            self._in_lane = False
+        """Release the buffer that `payload` returned."""
+        if self._incoming is not None and self._payload_is_shared:
+            self._payload_is_shared = False
             self._incoming.release()
 
     def _receive_checked(self, view: memoryview) -> None:
@@ -264,30 +269,30 @@ class Link:
                 raise LinkBroken(self.side, "aborted" if self._aborted else "closed by the peer")
             view = view[count:]
 
-    # ------------------------------------------------------------------------------------------------- ending
+    # ------------------------------------------------------------------------------------------------ closing
 
     def bye(self, step: int) -> None:
-        """Tell the peer that the run is over for us, after all sends; errors do not matter any more."""
+        """Send BYE after all queued frames, to signal that this worker has finished the run. Errors are ignored."""
         with contextlib.suppress(LinkBroken):
             self.send(Kind.BYE, step, 0, 0)
             self.drain(5.0)
 
     def fileno(self) -> int:
-        """Descriptor of the socket, for waiting; -1 once closed."""
+        """Return the socket's descriptor, or -1 after `close`. Check `has_buffered_input` before polling for input."""
         return self._sock.fileno()
 
     def interrupt(self) -> None:
-        """Free a thread that is blocked in receiving, without telling the peer anything."""
+        """Interrupt a blocked receive without notifying the peer."""
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
     def drain(self, seconds: float) -> bool:
-        """Wait until all sends are with the kernel; False after `seconds` or when the link is gone."""
+        """Wait until the kernel has accepted all frames. Return False on timeout, or if the link is aborted."""
         with self._cv:
             return self._cv.wait_for(lambda: self._aborted or not self._queue, seconds) and not self._aborted
 
     def abort(self) -> None:
-        """Shut down at once; every thread blocked on the link gets `LinkBroken`. Safe from any thread, idempotent."""
+        """Shut down the link, so that blocked calls raise `LinkBroken`. This method is thread-safe and idempotent."""
         self._aborted = True
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
@@ -296,11 +301,11 @@ class Link:
             self._cv.notify_all()
 
     def close(self) -> None:
-        """Abort, end the sender thread and free the descriptors: once, whichever threads call it."""
+        """Abort the link, join the sender thread and close the descriptors. Thread-safe and idempotent."""
         self.abort()
         with self._cv:
             if self._freed:
-                return  # a descriptor that is closed twice may be somebody else's by then
+                return  # Closing a descriptor twice could close an unrelated file that has reused its number.
             self._freed = True
         if self._sender is not None and self._sender is not threading.current_thread():
             self._sender.join()
@@ -313,10 +318,10 @@ class Link:
 
 @dataclasses.dataclass(slots=True)
 class _Frame:
-    """A frame that is being sent: what is left for the socket, and what must be in the lane before that."""
+    """A frame in progress: the parts that remain to be sent, and the payload to copy to shared memory first."""
 
     parts: list[memoryview]
-    for_lane: memoryview | None = None
+    shared_payload: memoryview | None = None
     ticket: int = 0
 
 

@@ -1,7 +1,8 @@
-"""The worker's one listening socket: accepts, checks the hello, keeps the connection until somebody asks for it.
+"""The listening socket of a worker or an agent. It authenticates connections and holds them until they are claimed.
 
-A connection of a *later* generation than we know of is kept: its dialer heard of the new world first. Connections of
-past generations are refused and closed. Each hello has a short thread of its own: garbage on the port delays nobody.
+A connection for a future generation is held, because its client may have received the membership change first.
+Connections for past generations are rejected. Each handshake runs on its own thread, so that a slow or malicious client
+does not delay the others.
 """
 
 from __future__ import annotations
@@ -19,46 +20,45 @@ from reknit.config.discovery.address_family import family_of
 from reknit.runtime import log
 
 from . import peer_authentication
-from .long_path import choose_congestion_control
 from .mutual_tls import MutualTls
 from .peer_authentication import Hello, Refused
-from .shared_memory import Incoming
-from .shared_memory_setup import Door
+from .shared_memory import HandoffSocket, Incoming
+from .tcp import choose_congestion_control
 
 HELLO_SECONDS = 5.0
 _MAX_PENDING = 64
-_SAY_AGAIN = 60.0  # seconds in which a refusal is not logged again
-_SAY_MOST = 16  # different ones in that time
+_LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
+_MAX_LOGGED = 16  # The most distinct rejections that are logged in that interval.
 
 _log = log.get("links")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Accepted:
-    """A connection after its hello, and the lane that came with it if its dialer is on this host."""
+    """An authenticated connection, with the client's shared-memory segment if the client is on this host."""
 
     sock: socket.socket
-    lane: Incoming | None
+    segment: Incoming | None
 
     def close(self) -> None:
-        """Free both."""
+        """Close the socket and the segment."""
         self.sock.close()
-        if self.lane is not None:
-            self.lane.close()
+        if self.segment is not None:
+            self.segment.close()
 
 
 class Listener:
-    """Accepts ring, state and feed connections for one worker."""
+    """Accepts and authenticates all incoming connections of one worker or agent."""
 
     def __init__(
         self,
         job: str,
         worker: str,
         secret: str,
-        host: str,  # address to bind; the port is the kernel's choice
-        on_arrival: Callable[[], None],  # called (on a hello thread) whenever a connection has been accepted
+        host: str,  # The address to bind. The kernel chooses the port.
+        on_arrival: Callable[[], None],  # Called on the handshake's thread after each successful handshake.
         *,
-        lanes: bool = True,  # take lanes from ring neighbours on this host
+        share_memory: bool = True,  # Whether to accept shared memory from ring neighbors on this host.
         tls: MutualTls | None = None,
     ) -> None:
         self._sock = socket.socket(family_of(host), socket.SOCK_STREAM)
@@ -70,15 +70,14 @@ class Listener:
         self._identity = (job, worker, secret)
         self._on_arrival = on_arrival
         self._oldest = 0
-        self.lanes = lanes
-        self._door = Door() if lanes else None
+        self._handoff = HandoffSocket() if share_memory else None
         self._waiting: dict[tuple[str, int, str], Accepted] = {}
         self._calls: list[tuple[Hello, socket.socket]] = []
         self._lock = threading.Lock()
         self._closed = False
         self._tls = tls
-        self._pending: dict[socket.socket, str] = {}  # connections in their hello -> their host, the oldest first
-        self._said: dict[tuple[str, str], float] = {}
+        self._pending: dict[socket.socket, str] = {}  # The client's host for each handshake in progress, oldest first.
+        self._logged: dict[tuple[str, str], float] = {}
         self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
         self._thread.start()
 
@@ -92,10 +91,10 @@ class Listener:
                 self._pending[sock] = host
                 if len(self._pending) > _MAX_PENDING:
                     self._drop_one()
-            threading.Thread(target=self._greet, args=(sock, host), name="ring-hello", daemon=True).start()
+            threading.Thread(target=self._handshake, args=(sock, host), name="ring-hello", daemon=True).start()
 
     def _drop_one(self) -> None:
-        """End the oldest hello of the host that has most: who holds connections open must not keep peers out."""
+        """Abort the oldest handshake of the host that has the most, so that idle connections cannot lock out peers."""
         ((most, _),) = collections.Counter(self._pending.values()).most_common(1)
         oldest = next(sock for sock, host in self._pending.items() if host == most)
         del self._pending[oldest]
@@ -103,20 +102,20 @@ class Listener:
             oldest.shutdown(socket.SHUT_RDWR)
 
     def _authenticate(self, sock: socket.socket, host: str) -> socket.socket:
-        """Have the dialer show its key, where there are keys."""
+        """Perform the TLS handshake if the cluster is secured, and log rejections at a limited rate."""
         try:
             return sock if self._tls is None else self._tls.accept(sock)
         except Refused as error:
             now, what = time.monotonic(), (host, str(error))
             with self._lock:
-                self._said = {said: at for said, at in self._said.items() if now - at < _SAY_AGAIN}
-                if what in self._said or len(self._said) >= _SAY_MOST:
+                self._logged = {logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL}
+                if what in self._logged or len(self._logged) >= _MAX_LOGGED:
                     raise
-                self._said[what] = now
+                self._logged[what] = now
             _log.warning("connection refused", host=host, reason=str(error))
             raise
 
-    def _greet(self, accepted: socket.socket, host: str) -> None:
+    def _handshake(self, accepted: socket.socket, host: str) -> None:
         sock = accepted
         job, worker, secret = self._identity
         try:
@@ -124,16 +123,16 @@ class Listener:
             sock.settimeout(HELLO_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock = self._authenticate(sock, host)
-            claim, lane = peer_authentication.accept(sock, job, worker, secret, self._oldest, door=self._door)
+            claim, segment = peer_authentication.accept(sock, job, worker, secret, self._oldest, handoff=self._handoff)
         except (Refused, OSError) as error:
             self.refusals = [*self.refusals[-31:], str(error)]
-            with self._lock:  # not while it is being shut down: its number may be another's by then
+            with self._lock:  # `_drop_one` must not shut down a descriptor that was closed and reused.
                 sock.close()
             return
         finally:
             with self._lock:
                 self._pending.pop(accepted, None)
-        arrived = Accepted(sock, lane)
+        arrived = Accepted(sock, segment)
         with self._lock:
             if self._closed or claim.generation < self._oldest:
                 arrived.close()
@@ -149,12 +148,12 @@ class Listener:
         self._on_arrival()
 
     def take(self, purpose: str, generation: int, worker: str) -> Accepted | None:
-        """Take an accepted connection, or None if it is not there (yet)."""
+        """Claim the ring connection from a worker, or return None if it has not arrived yet."""
         with self._lock:
             return self._waiting.pop((purpose, generation, worker), None)
 
     def take_any(self, purpose: str) -> tuple[Hello, socket.socket] | None:
-        """Take the oldest accepted connection of a purpose beside the ring."""
+        """Claim the oldest connection of a purpose other than the ring, or return None if there is none."""
         with self._lock:
             for call in self._calls:
                 if call[0].purpose == purpose:
@@ -163,7 +162,7 @@ class Listener:
         return None
 
     def forget_before(self, generation: int) -> None:
-        """From now on refuse generations older than this and close what waits of them."""
+        """Reject connections for earlier generations from now on, and close those that are unclaimed."""
         with self._lock:
             self._oldest = max(self._oldest, generation)
             for key in [k for k in self._waiting if k[1] < self._oldest]:
@@ -173,7 +172,7 @@ class Listener:
                 call[1].close()
 
     def close(self) -> None:
-        """Stop listening and close everything that waits."""
+        """Stop listening and close all unclaimed connections."""
         self._closed = True
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
@@ -186,5 +185,5 @@ class Listener:
                 sock.close()
             self._waiting.clear()
             self._calls.clear()
-        if self._door is not None:
-            self._door.close()
+        if self._handoff is not None:
+            self._handoff.close()

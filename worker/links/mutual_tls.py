@@ -1,35 +1,49 @@
-"""In a secured cluster, what comes before the hello: TLS 1.3 with both certificates, and inside it the link's keys.
+"""Mutual TLS 1.3 for the connections of a secured cluster, using the standard library's `ssl` module.
 
-    dialer  -> {tls: {authority: ClientHello}}         one for each authority that it has a certificate of
-    listener-> {authority, tls}                        the newest that both know         or {refused: why}
-    dialer  -> {tls: Finished, whether to encrypt}
-    listener-> {tls: whether to encrypt, two keys}                                       or {refused: why}
+During a key rotation, a node has certificates from two authorities and does not know which ones its peer trusts. The
+TLS handshake is therefore wrapped in messages that select the authority, and that tell a rejected client the reason:
 
-All that follows goes through an `EncryptedSocket`, unless both trust their network.
+    client -> {tls: {authority: ClientHello}}       one for each authority that issued a certificate to the client
+    server -> {authority, tls}                      the latest authority that both trust, or {refused: reason}
+    client -> {tls: Finished, whether to encrypt}
+    server -> {tls: whether to encrypt}             or {refused: reason}
+
+The same TLS session then carries all further bytes as ordinary TLS records (`TlsSocket`). The connection continues
+unencrypted only if both sides were started with `--no-encrypt-links`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import hashlib
-import secrets
+import os
 import socket
 import ssl
+import threading
+from collections.abc import Iterable
 from typing import Any
 
 from reknit.config.child_process_env import RunContext
 from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
 
-from .encrypted_socket import KEY, EncryptedSocket
 from .peer_authentication import Connection, Refused, receive_message, send_message
 
+MAX_SEND = 1 << 20
+"""The most plaintext bytes that one send call encrypts. A frame with the ring's largest chunk fits."""
+_RECEIVE_BUFFER = 256 << 10
+_MAX_RECORD = 16 << 10  # TLS limits a record to this many plaintext bytes.
 _PLAIN, _ENCRYPTED = b"p", b"e"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MutualTls:
-    """One worker's side. Both ways return the socket to go on with, or raise `Refused` or `OSError`."""
+    """The TLS configuration of a worker or an agent.
+
+    `connect` and `accept` return the socket to use from then on. They raise `Refused` if either side rejects the other,
+    and `OSError` if the connection fails.
+    """
 
     key_file: str
     job: str
@@ -37,27 +51,24 @@ class MutualTls:
 
     @classmethod
     def of(cls, context: RunContext) -> MutualTls | None:
-        """None where the cluster is not secured."""
+        """Return the configuration for a run, or None if the cluster is not secured."""
         return cls(context.endpoint.key, context.job, context.encrypt_links) if context.endpoint.key else None
 
-    def dial(self, sock: socket.socket, through: Connection) -> socket.socket:
-        """Begin on a fresh connection; `through` is the same one with the caller's patience."""
-        offers = {name: _Session(mine, server=False) for name, mine in self._credentials().items()}
-        answer = _ask(through, {name: session.step(b"") for name, session in offers.items()})
-        session = offers.get(str(answer.get("authority")))
-        if session is None:
+    def connect(self, sock: socket.socket, transport: Connection) -> socket.socket:
+        """Perform the client's handshake. `transport` is `sock`, or a wrapper that applies the caller's timeout."""
+        offers = {name: _Handshake(mine, server=False) for name, mine in self._credentials().items()}
+        reply = _request(transport, {name: handshake.step(b"") for name, handshake in offers.items()})
+        handshake = offers.get(str(reply.get("authority")))
+        if handshake is None:
             raise Refused("the peer's key is of another cluster")
-        finished = session.step(answer.get("tls"))
-        session.check_peer(self.job)
-        said = session.read(_ask(through, finished + session.write(_ENCRYPTED if self.encrypt else _PLAIN)).get("tls"))
-        if said == _PLAIN and not self.encrypt:
-            return sock
-        if len(said) != 2 * KEY:
-            raise Refused("the peer has sent no keys for the link")
-        return EncryptedSocket(sock, said[:KEY], said[KEY:])
+        finished = handshake.step(reply.get("tls"))
+        handshake.check_peer(self.job)
+        reply = _request(transport, finished + handshake.write(_ENCRYPTED if self.encrypt else _PLAIN))
+        plain = handshake.read(reply.get("tls")) == _PLAIN and not self.encrypt
+        return sock if plain else handshake.wrap(sock)
 
     def accept(self, sock: socket.socket) -> socket.socket:
-        """Answer a dialer; one that is refused is told why."""
+        """Perform the server's handshake. A client that is rejected receives the reason."""
         try:
             offers, mine = receive_message(sock).get("tls"), self._credentials()
             if not isinstance(offers, dict):
@@ -65,34 +76,33 @@ class MutualTls:
             name = next((name for name in reversed(mine) if name in offers), None)
             if name is None:
                 raise Refused("the key is of another cluster, or was replaced by a rotation")
-            session = _Session(mine[name], server=True)
-            send_message(sock, {"authority": name, "tls": session.step(offers[name])})
-            session.step(receive_message(sock).get("tls"))
-            session.check_peer(self.job)
-            plain = session.read(b"") == _PLAIN and not self.encrypt
+            handshake = _Handshake(mine[name], server=True)
+            send_message(sock, {"authority": name, "tls": handshake.step(offers[name])})
+            handshake.step(receive_message(sock).get("tls"))
+            handshake.check_peer(self.job)
+            plain = handshake.read(b"") == _PLAIN and not self.encrypt
         except Refused as error:
             with contextlib.suppress(OSError):
                 send_message(sock, {"refused": str(error)})
             raise
-        keys = secrets.token_bytes(2 * KEY)
-        send_message(sock, {"tls": session.write(_PLAIN if plain else keys)})
-        return sock if plain else EncryptedSocket(sock, keys[KEY:], keys[:KEY])
+        send_message(sock, {"tls": handshake.write(_PLAIN if plain else _ENCRYPTED)})
+        return sock if plain else handshake.wrap(sock)
 
     def _credentials(self) -> dict[str, Credentials]:
         return {hashlib.sha256(c.authority.encode()).hexdigest()[:16]: c for c in read_key(self.key_file).credentials}
 
 
-class _Session:
-    """TLS in memory: bytes of the peer go in, bytes for it come out."""
+class _Handshake:
+    """One side of a TLS handshake without I/O. Its methods take bytes from the peer and return bytes for the peer."""
 
     def __init__(self, mine: Credentials, *, server: bool) -> None:
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = tls_context(mine.identity, mine.authority, server=server)
-        self._tls = context.wrap_bio(self._in, self._out, server, None if server else NODE_NAME)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server, None if server else NODE_NAME)
         self._done = False
 
     def step(self, data: object) -> bytes:
-        self._in.write(data if isinstance(data, bytes) else b"")
+        self._incoming.write(data if isinstance(data, bytes) else b"")
         try:
             self._tls.do_handshake()
             self._done = True
@@ -101,39 +111,154 @@ class _Session:
         except ssl.SSLCertVerificationError as error:
             raise Refused(f"the key is not valid: {error.verify_message}") from None
         except ssl.SSLError:
-            raise _forged() from None
-        return self._out.read()
+            raise _invalid_handshake() from None
+        return self._outgoing.read()
 
     def check_peer(self, job: str) -> None:
         if not self._done:
-            raise _forged()
+            raise _invalid_handshake()
         certificate: Any = self._tls.getpeercert()
         subject = dict(part[0] for part in certificate["subject"])
-        name, theirs = subject["commonName"], subject["organizationalUnitName"]
+        name, peer_job = subject["commonName"], subject["organizationalUnitName"]
         if ("DNS", NODE_NAME) not in certificate["subjectAltName"]:
             raise Refused(f"the key {name!r} is not one of a node")
-        if theirs not in (ALL_JOBS, job):
-            raise Refused(f"the key {name!r} is for another job, {theirs!r}")
+        if peer_job not in (ALL_JOBS, job):
+            raise Refused(f"the key {name!r} is for another job, {peer_job!r}")
 
     def write(self, data: bytes) -> bytes:
         self._tls.write(data)
-        return self._out.read()
+        return self._outgoing.read()
 
     def read(self, data: object) -> bytes:
-        self._in.write(data if isinstance(data, bytes) else b"")
+        self._incoming.write(data if isinstance(data, bytes) else b"")
         try:
             return self._tls.read()
         except ssl.SSLError:
-            raise _forged() from None
+            raise _invalid_handshake() from None
+
+    def wrap(self, sock: socket.socket) -> TlsSocket:
+        return TlsSocket(sock, self._tls, self._incoming, self._outgoing)
 
 
-def _forged() -> Refused:
+def _invalid_handshake() -> Refused:
     return Refused("the handshake does not belong to this connection: it is recorded, or was changed")
 
 
-def _ask(through: Connection, tls: object) -> dict[str, Any]:
-    send_message(through, {"tls": tls})
-    message = receive_message(through)
-    if "refused" in message:
-        raise Refused(str(message["refused"]))
-    return message
+def _request(transport: Connection, tls: object) -> dict[str, Any]:
+    send_message(transport, {"tls": tls})
+    reply = receive_message(transport)
+    if "refused" in reply:
+        raise Refused(str(reply["refused"]))
+    return reply
+
+
+class TlsSocket(socket.socket):
+    """A socket that sends and receives through an established TLS session. It takes over the descriptor of `plain`.
+
+    Unlike with `ssl.SSLSocket`, one thread may send while another receives, and any thread may call `shutdown` to
+    interrupt both. A lock protects the session, and no thread holds that lock while it waits for the network.
+
+    - A send that raises `BlockingIOError` or `TimeoutError` must be repeated with the same data.
+    - `poll` does not see data that this object has already read from the kernel. Check `has_buffered_input` first.
+    - Closing sends no `close_notify`, so a forked child can close its copy without affecting the parent. All protocols
+      on top of this class detect truncation, because their messages have known lengths.
+    """
+
+    def __init__(
+        self, plain: socket.socket, session: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
+    ) -> None:
+        timeout = plain.gettimeout()
+        super().__init__(plain.family, plain.type, plain.proto, plain.detach())
+        self.settimeout(timeout)
+        self._session, self._incoming, self._outgoing = session, incoming, outgoing
+        self._lock = threading.Lock()
+        self._pid = os.getpid()
+        self._unsent = memoryview(b"")  # Ciphertext that the kernel has not accepted yet.
+        self._plaintext_size = 0  # The number of plaintext bytes in the send that is in progress.
+        self._receive_buffer = memoryview(bytearray(_RECEIVE_BUFFER))
+        self._failure: ssl.SSLError | None = None
+
+    @property
+    def has_buffered_input(self) -> bool:
+        """Whether received data, or an error, is waiting in this object, where `poll` cannot see it."""
+        with self._lock:
+            return bool(self._failure or self._incoming.pending or self._session.pending())
+
+    def sendmsg(self, buffers: Iterable[Any], _ancillary: Any = (), flags: int = 0, _address: Any = None, /) -> int:
+        """Encrypt and send up to `MAX_SEND` bytes of the buffers, and return the number of plaintext bytes sent."""
+        if os.getpid() != self._pid:  # Parent and child would encrypt different data with the same nonce.
+            raise OSError(errno.EBADF, "a forked process cannot send on its parent's TLS connection")
+        if not self._unsent:
+            self._encrypt(buffers)
+        while self._unsent:
+            self._unsent = self._unsent[super().send(self._unsent, flags) :]
+        return self._plaintext_size
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        """Encrypt and send up to `MAX_SEND` bytes, and return the number of plaintext bytes sent."""
+        return self.sendmsg([data], (), flags)
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        """Encrypt and send all of `data`."""
+        view = memoryview(data).cast("B")
+        while view:
+            view = view[self.send(view, flags) :]
+
+    def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
+        """Send a file from `offset` to its end. The inherited method would bypass the encryption."""
+        assert count is None
+        file.seek(offset)
+        while data := file.read(MAX_SEND):
+            self.sendall(data)
+        return int(file.tell()) - offset
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        """Receive plaintext, and return the number of bytes, or 0 at the end of the stream. Ignores `MSG_WAITALL`.
+
+        Raises:
+            OSError: The connection failed. If a record was invalid, this and all later calls fail with `EBADMSG`.
+        """
+        view = memoryview(buffer).cast("B")[: nbytes or None]
+        while view:
+            if count := self._decrypt_into(view):
+                return count
+            if self._failure is not None:
+                raise OSError(errno.EBADMSG, "a TLS record was modified, replayed or forged") from self._failure
+            received = super().recv_into(self._receive_buffer, 0, flags & ~socket.MSG_WAITALL)
+            if not received:
+                break
+            with self._lock:
+                self._incoming.write(self._receive_buffer[:received])
+        return 0
+
+    def recv(self, count: int, flags: int = 0, /) -> bytes:
+        """Receive and return at most `count` bytes of plaintext."""
+        data = bytearray(count)
+        return bytes(data[: self.recv_into(data, count, flags)])
+
+    def _encrypt(self, buffers: Iterable[Any]) -> None:
+        size = 0
+        with self._lock:
+            for buffer in buffers:
+                view = memoryview(buffer).cast("B")[: MAX_SEND - size]
+                size += len(view)
+                while view:
+                    view = view[self._session.write(view) :]
+            self._unsent, self._plaintext_size = memoryview(self._outgoing.read()), size
+
+    def _decrypt_into(self, view: memoryview) -> int:
+        """Decrypt the complete records that have been received, until `view` is full. Return the number of bytes."""
+        filled = 0
+        read: Any = self._session.read  # With a buffer it returns a count, which its type stub does not express.
+        with self._lock:
+            try:
+                while filled < len(view) and self._failure is None:
+                    count = read(min(_MAX_RECORD, len(view) - filled), view[filled:])
+                    if not count:
+                        raise ssl.SSLZeroReturnError("the peer sent close_notify, which this protocol does not use")
+                    filled += count
+            except ssl.SSLWantReadError:
+                pass
+            except ssl.SSLError as error:
+                self._failure = error.with_traceback(None)  # The traceback would keep the caller's buffer alive.
+        return filled

@@ -1,15 +1,18 @@
-"""Who may connect: a mutual proof of the job's secret, bound to job, generation, both members and the purpose.
+"""The hello handshake, in which both ends of a connection prove that they know the job's secret.
 
-    dialer  -> {job, purpose, generation, worker, incarnation, to, nonce}
-    listener-> {nonce, proof = HMAC(secret, "listener" | hello | nonce), door}  or {refused: why}
-    dialer  -> {proof = HMAC(secret, "dialer" | hello | nonce), token}
-    listener-> {ok: true, lane}                                                 or {refused: why}
+The proofs are bound to the job, the generation, both workers and the purpose of the connection:
 
-A dialer that can reach the listener's door (see `door`) has sent a lane there with this token; `lane` says whether the
-listener has it, so that both use it or neither does.
+    client -> {hello: [job, purpose, generation, worker, incarnation, to], nonce}
+    server -> {nonce, proof = HMAC(secret, "server" | hello | nonce), handoff}      or {refused: reason}
+    client -> {proof = HMAC(secret, "client" | hello | nonce), token}
+    server -> {ok: true, shared_memory}                                             or {refused: reason}
 
-A message is a u32 length (at most 4 KiB) and msgpack. Nothing is believed before the proof; a stale generation is
-refused by number.
+`handoff` names the server's `shared_memory.HandoffSocket`. A client on the same host sends a shared-memory segment to
+that socket, along with `token`. `shared_memory` confirms that the server has mapped the segment, so that either both
+ends use it or neither does.
+
+Each message is a u32 length (at most 4 KiB) followed by msgpack. In a secured cluster, this handshake follows the TLS
+handshake and is encrypted.
 """
 
 from __future__ import annotations
@@ -25,85 +28,94 @@ from typing import TYPE_CHECKING, Any, Protocol
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, WireError
 
-if TYPE_CHECKING:  # agents use this file too, and do without numpy
-    from .shared_memory import Incoming
-    from .shared_memory_setup import Door
+if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
+    from .shared_memory import HandoffSocket, Incoming
 
 _LENGTH = struct.Struct("<I")
-_MAX = 4096
-_TEXTS = ("refused", "door", "authority")
+_MAX_MESSAGE = 4096
+_TEXT_FIELDS = ("refused", "handoff", "authority")
 
 
 class Connection(Protocol):
-    """What a hello needs of a socket."""
+    """The socket methods that a handshake uses."""
 
     def sendall(self, data: bytes, /) -> None:
         """Send all bytes."""
 
     def recv(self, count: int, /) -> bytes:
-        """Receive at most `count` bytes; none at the end."""
+        """Receive at most `count` bytes. The result is empty at the end of the stream."""
 
 
 class Refused(ReknitError):
-    """The other side does not accept this connection; the text says why."""
+    """One end rejected the connection during a handshake. The message gives the reason."""
 
     def __init__(self, reason: str) -> None:
-        # strangers have a hand in it, and it goes to logs and terminals
+        # An unauthenticated peer controls part of this text, which is written to logs and terminals.
         super().__init__("".join(c if c.isprintable() else "?" for c in reason[:300]))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hello:
-    """What a dialer claims to be."""
+    """The identity that a client claims, and the purpose of its connection."""
 
-    job: str  # job name
-    purpose: str  # "ring", "state" or "feed"
-    generation: int  # the world it belongs to
-    # worker, incarnation: the dialer.
-    worker: str
-    incarnation: int
-    to: str  # the worker it wants to reach
+    job: str
+    purpose: str  # For example "ring", "state" or "feed".
+    generation: int
+    worker: str  # The client's name.
+    incarnation: int  # The client's incarnation.
+    to: str  # The server's name.
 
     def bytes(self) -> bytes:
-        """Canonical bytes, covered by both proofs."""
+        """Return the canonical encoding, which both proofs cover."""
         return msgpack_codec.pack(list(dataclasses.astuple(self)))
 
 
-def dial(sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _door: b"") -> bool:
-    """Introduce ourselves on a fresh connection and check the listener's proof; the caller sees to the patience.
+def initiate(sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _name: b"") -> bool:
+    """Perform the client's handshake, and return whether the server accepted shared memory.
 
-    `offer` sends a lane to the listener's door and returns its token, empty if it cannot be reached. Returns True if
-    the listener has taken it. `Refused`: it does not accept us, or does not know the secret.
+    The caller sets the timeout. `offer` sends a shared-memory segment to the named handoff socket and returns its
+    token, which is empty if that socket is unreachable.
+
+    Raises:
+        Refused: The server rejected the client, or does not know the secret.
     """
-    ours = secrets.token_bytes(16)
-    send_message(sock, {"hello": list(dataclasses.astuple(hello)), "nonce": ours})
-    answer = receive_message(sock)
-    if "refused" in answer:
-        raise Refused(str(answer["refused"]))
-    theirs = answer.get("nonce", b"")
-    if not hmac.compare_digest(_bytes(answer.get("proof")), _proof(secret, b"listener", hello, ours)):
+    client_nonce = secrets.token_bytes(16)
+    send_message(sock, {"hello": list(dataclasses.astuple(hello)), "nonce": client_nonce})
+    reply = receive_message(sock)
+    if "refused" in reply:
+        raise Refused(str(reply["refused"]))
+    if not hmac.compare_digest(_bytes(reply.get("proof")), _proof(secret, b"server", hello, client_nonce)):
         raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
-    token = offer(str(answer.get("door", "")))
-    send_message(sock, {"proof": _proof(secret, b"dialer", hello, _bytes(theirs)), "token": token})
+    token = offer(str(reply.get("handoff", "")))
+    send_message(sock, {"proof": _proof(secret, b"client", hello, _bytes(reply.get("nonce"))), "token": token})
     last = receive_message(sock)
     if not last.get("ok"):
         raise Refused(str(last.get("refused", "refused without a reason")))
-    return bool(token) and last.get("lane") is True
+    return bool(token) and last.get("shared_memory") is True
 
 
 def accept(
-    sock: Connection, job: str, worker: str, secret: str, oldest_generation: int, *, door: Door | None = None
+    sock: Connection,
+    job: str,
+    worker: str,
+    secret: str,
+    oldest_generation: int,
+    *,
+    handoff: HandoffSocket | None = None,
 ) -> tuple[Hello, Incoming | None]:
-    """Answer a dialer; returns who it is, and the lane that it shares with us. The caller sees to the patience.
+    """Perform the server's handshake, and return the client's identity and its shared-memory segment, if any.
 
-    `Refused`: wrong job, wrong secret, stale generation, or not this protocol; the dialer has been told.
+    The caller sets the timeout.
+
+    Raises:
+        Refused: The job, worker or secret is wrong, the generation is stale, or the client uses a different protocol.
     """
     first = receive_message(sock)
     try:
         hello = Hello(*msgpack_codec.typed(first["hello"], tuple[str, str, int, str, int, str]))
-        nonce = _bytes(first["nonce"])
+        client_nonce = _bytes(first["nonce"])
     except (KeyError, WireError) as error:
-        raise Refused(f"hello does not fit: {error}") from error
+        raise Refused(f"invalid hello: {error}") from error
     reason = ""
     if hello.job != job:
         reason = f"this worker belongs to job {job!r}, not {hello.job!r}"
@@ -114,22 +126,23 @@ def accept(
     if reason:
         send_message(sock, {"refused": reason})
         raise Refused(reason)
-    ours = secrets.token_bytes(16)
-    name = door.name if door is not None and hello.purpose == "ring" else ""
-    send_message(sock, {"nonce": ours, "proof": _proof(secret, b"listener", hello, nonce), "door": name})
-    answer = receive_message(sock)
-    if not hmac.compare_digest(_bytes(answer.get("proof")), _proof(secret, b"dialer", hello, ours)):
+    server_nonce = secrets.token_bytes(16)
+    name = handoff.name if handoff is not None and hello.purpose == "ring" else ""
+    proof = _proof(secret, b"server", hello, client_nonce)
+    send_message(sock, {"nonce": server_nonce, "proof": proof, "handoff": name})
+    reply = receive_message(sock)
+    if not hmac.compare_digest(_bytes(reply.get("proof")), _proof(secret, b"client", hello, server_nonce)):
         reason = f"{hello.worker!r} does not know the secret of job {job!r}"
         send_message(sock, {"refused": reason})
         raise Refused(reason)
-    lane = door.take(_bytes(answer.get("token"))) if door is not None and name else None
+    segment = handoff.take(_bytes(reply.get("token"))) if handoff is not None and name else None
     try:
-        send_message(sock, {"ok": True, "lane": lane is not None})
+        send_message(sock, {"ok": True, "shared_memory": segment is not None})
     except OSError:
-        if lane is not None:
-            lane.close()
+        if segment is not None:
+            segment.close()
         raise
-    return hello, lane
+    return hello, segment
 
 
 def _proof(secret: str, side: bytes, hello: Hello, nonce: bytes) -> bytes:
@@ -141,26 +154,26 @@ def _bytes(value: object) -> bytes:
 
 
 def send_message(sock: Connection, message: dict[str, Any]) -> None:
-    """Send one message of a handshake."""
+    """Send one length-prefixed message."""
     data = msgpack_codec.pack(message)
     sock.sendall(_LENGTH.pack(len(data)) + data)
 
 
 def receive_message(sock: Connection) -> dict[str, Any]:
-    """Receive one message of a handshake; `Refused` if it is none."""
-    (length,) = _LENGTH.unpack(_exactly(sock, _LENGTH.size))
-    if length > _MAX:
+    """Receive one handshake message. Raises `Refused` if it is malformed."""
+    (length,) = _LENGTH.unpack(_receive_exactly(sock, _LENGTH.size))
+    if length > _MAX_MESSAGE:
         raise Refused("not a reknit hello")
     try:
-        message = msgpack_codec.unpack(_exactly(sock, length))
+        message = msgpack_codec.unpack(_receive_exactly(sock, length))
     except WireError as error:
         raise Refused(str(error)) from error
-    if not isinstance(message, dict) or not all(isinstance(message.get(name, ""), str) for name in _TEXTS):
+    if not isinstance(message, dict) or not all(isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS):
         raise Refused("not a reknit hello")
     return message
 
 
-def _exactly(sock: Connection, count: int) -> bytes:
+def _receive_exactly(sock: Connection, count: int) -> bytes:
     data = bytearray()
     while len(data) < count:
         part = sock.recv(count - len(data))

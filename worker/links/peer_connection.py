@@ -1,7 +1,9 @@
-"""Side connections: what travels between two workers beside the ring (state, feed). Blocking sockets, one thread each.
+"""The client and server of all peer-to-peer connections other than ring links.
 
-A message is a u32 length and msgpack (a dict); raw bytes may follow it, whose number the message says. Every wait ends:
-with the peer's silence, with `shutdown` from another thread, or with the end of the connection.
+These connections carry state transfers, the catch-up stream, cached files, snapshots and agents' notices. Each uses a
+blocking socket and its own thread. A message is a u32 length followed by a msgpack dict, and may announce raw bytes
+that follow it. Every blocking call ends when the socket's timeout expires, when the connection closes, or when another
+thread calls `shutdown`.
 """
 
 from __future__ import annotations
@@ -10,71 +12,75 @@ import contextlib
 import select
 import socket
 import struct
+import threading
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from reknit.events import Member
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, WireError
 
-from . import peer_authentication
-from .connect import connect, ready
-from .encrypted_socket import EncryptedSocket
-from .mutual_tls import MutualTls
+from . import peer_authentication, tcp
+from .mutual_tls import MutualTls, TlsSocket
 from .peer_authentication import Hello
 
+if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
+    from .listener import Listener
+
 SILENCE = 5.0
-"""Seconds without a byte (or without room for one) until a peer is given up. Peers that wait say so more often."""
+"""The timeout, in seconds, of a send or receive that makes no progress."""
 ALIVE = 0.5
-"""Seconds between two words of a peer that has nothing else to say."""
+"""Seconds between the keepalive messages of a peer that has nothing else to send."""
 SLICE = 1 << 20
-"""Bytes for each system call."""
+"""The most bytes that one call sends or receives."""
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
-send = peer_authentication.send_message  # framed as in the handshake
+_MAX_CONNECTIONS = 256
+"""The limit on concurrent connections of one purpose. Further clients are disconnected and try another worker."""
+send = peer_authentication.send_message  # Messages have the same framing as those of the handshake.
 
 
 class Broken(ReknitError):
-    """A side connection ended, or what came over it does not fit."""
+    """A peer connection was closed or cancelled, or the peer sent an invalid message."""
 
 
 def spread(members: Sequence[Member], worker: str, turn: int = 0) -> list[Member]:
-    """Order members so that workers of different names begin with different ones; `turn` moves one further."""
+    """Rotate `members` by a hash of `worker` plus `turn`, so that different workers contact different peers first."""
     first = (zlib.crc32(worker.encode()) + turn) % max(1, len(members))
     return [*members[first:], *members[:first]]
 
 
-def dial(
+def connect(
     peer: Member,
     greeting: Hello,
     secret: str,
     *,
-    given_up: Callable[[], bool],  # looked at while connecting; True ends it
-    made: Callable[[socket.socket], object],  # gets the socket at once, so that another thread can shut it down
+    given_up: Callable[[], bool],  # Polled while connecting. Returning True cancels the attempt.
+    made: Callable[[socket.socket], object],  # Receives each new socket, so that another thread can shut it down.
     tls: MutualTls | None = None,
 ) -> socket.socket:
-    """Connect to a peer's listener and prove who we are.
+    """Connect to a peer's listener and authenticate.
 
     Raises:
-        Broken: nobody is there, or `given_up`.
-        Refused: the peer does not accept us.
-        OSError: the connection failed or timed out.
+        Broken: `given_up` returned True.
+        Refused: One end rejected the other.
+        OSError: The connection failed or timed out.
     """
 
-    def still_wanted() -> None:
+    def raise_if_cancelled() -> None:
         if given_up():
-            raise Broken("not needed any more")
+            raise Broken("the connection attempt was cancelled")
 
-    sock = connect(peer.address, SILENCE, still_wanted, made)
+    sock = tcp.connect(peer.address, SILENCE, raise_if_cancelled, made)
     try:
-        still_wanted()
+        raise_if_cancelled()
         sock.settimeout(SILENCE)
         if tls is not None:
-            sock = tls.dial(sock, sock)
+            sock = tls.connect(sock, sock)
             made(sock)
-            still_wanted()
-        peer_authentication.dial(sock, greeting, secret)
+            raise_if_cancelled()
+        peer_authentication.initiate(sock, greeting, secret)
     except BaseException:
         sock.close()
         raise
@@ -82,11 +88,11 @@ def dial(
 
 
 def send_bytes(sock: socket.socket, view: memoryview, cut: Callable[[], bool] = lambda: False) -> None:
-    """Send raw bytes; each slice must find room within the socket's timeout.
+    """Send raw bytes. The socket's timeout applies to each slice.
 
     Raises:
-        OSError: the peer is gone, or reads nothing.
-        Broken: `cut` said so between two slices.
+        OSError: The connection failed, or the peer stopped reading.
+        Broken: `cut`, which is called before each slice, returned True.
     """
     while view.nbytes:
         if cut():
@@ -98,8 +104,8 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
     """Receive a message of at most `most` bytes.
 
     Raises:
-        Broken: closed, or not a message of this protocol.
-        OSError: the connection failed or was silent for too long.
+        Broken: The peer closed the connection or sent an invalid message.
+        OSError: The connection failed or timed out.
     """
     head = bytearray(_LENGTH.size)
     receive_into(sock, memoryview(head))
@@ -118,11 +124,11 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
 
 
 def receive_into(sock: socket.socket, view: memoryview, each: Callable[[memoryview], object] | None = None) -> None:
-    """Fill `view`; `each` sees every run of bytes as it arrives (to hash it).
+    """Fill `view`, and call `each` with every part as it arrives, for example to hash it.
 
     Raises:
-        Broken: closed before all bytes were there.
-        OSError: the connection failed or was silent for too long.
+        Broken: The peer closed the connection before all bytes arrived.
+        OSError: The connection failed or timed out.
     """
     while view.nbytes:
         count = sock.recv_into(view[:SLICE])
@@ -134,14 +140,54 @@ def receive_into(sock: socket.socket, view: memoryview, each: Callable[[memoryvi
 
 
 def pending(sock: socket.socket) -> bool:
-    """True if the peer has sent something, or has closed: whoever waits for something else should look at it."""
-    if isinstance(sock, EncryptedSocket) and sock.unread:
+    """Return, without blocking, whether the peer has sent data or closed the connection."""
+    if isinstance(sock, TlsSocket) and sock.has_buffered_input:
         return True
-    return ready(sock, select.POLLIN, 0)  # `recv` with MSG_DONTWAIT would wait all the same: for the socket's timeout
+    return tcp.ready(sock, select.POLLIN, 0)  # On a socket with a timeout, `recv` blocks even with MSG_DONTWAIT.
 
 
 def shutdown(sock: socket.socket | None) -> None:
-    """Free whoever is blocked on the connection; safe from any thread."""
+    """Interrupt all calls that are blocked on the connection. Any thread may call this."""
     if sock is not None:
         with contextlib.suppress(OSError):
             sock.shutdown(socket.SHUT_RDWR)
+
+
+class SideServer:
+    """Serves the connections of one purpose, by calling `serve` on a separate thread for each."""
+
+    def __init__(self, purpose: str, serve: Callable[[socket.socket], None]) -> None:
+        self._purpose, self._serve = purpose, serve
+        self._lock = threading.Lock()
+        self._served: dict[threading.Thread, socket.socket] = {}
+        self._closed = False
+
+    def arrived(self, listener: Listener) -> None:
+        """Start serving the connections of this purpose that the listener has accepted."""
+        while (taken := listener.take_any(self._purpose)) is not None:
+            thread = threading.Thread(target=self._run, args=(taken[1],), name=f"ring-{self._purpose}", daemon=True)
+            with self._lock:
+                if self._closed or len(self._served) >= _MAX_CONNECTIONS:
+                    taken[1].close()
+                    continue
+                self._served[thread] = taken[1]
+                thread.start()
+
+    def close(self) -> None:
+        """Shut down all connections and wait for their threads."""
+        with self._lock:
+            self._closed = True
+            served = dict(self._served)
+        for sock in served.values():
+            shutdown(sock)
+        for thread in served:
+            thread.join()
+
+    def _run(self, sock: socket.socket) -> None:
+        try:
+            with sock, contextlib.suppress(OSError, Broken, KeyError, TypeError, ValueError):
+                sock.settimeout(SILENCE)
+                self._serve(sock)
+        finally:
+            with self._lock:
+                self._served.pop(threading.current_thread(), None)

@@ -1,9 +1,14 @@
-"""A lane: memory that two workers of one host share; a link's payloads pass through it instead of through the socket.
+"""The shared-memory transport for the payloads of a ring link between two workers on the same host.
 
-The sender makes it (`Outgoing`) and hands two descriptors over: the memory, sealed so that it can neither shrink nor be
-written by anybody else, and a counter that the receiver (`Incoming`) raises for each chunk it is done with. A chunk is
-written, then its header is sent through the link's socket; so the socket still says what comes, in which order, and
-when the peer is gone. A chunk is written again only after it was counted back, hence never under a reader.
+The sender creates a segment (`Outgoing`) and passes two descriptors to the receiver (`Incoming`): the memory, sealed so
+that no other process can resize or write it, and an eventfd on which the receiver counts the chunks that it has
+released. The sender writes a chunk and then sends the frame's header through the link's socket, so the socket still
+orders the frames and signals the loss of the peer. A chunk is reused only after the receiver has released it.
+
+The descriptors are passed through an abstract Unix datagram socket (`HandoffSocket`), whose random name the server
+sends during the hello handshake. Such a name is reachable only within one network namespace, which proves that the
+client is on the same host. The client (`Offer`) sends the descriptors with a random token, and repeats the token along
+with its proof of the job's secret. Descriptors whose token no authenticated client presents are never used.
 """
 
 from __future__ import annotations
@@ -13,8 +18,11 @@ import errno
 import fcntl
 import mmap
 import os
+import secrets
 import select
 import socket
+import struct
+import threading
 
 import numpy as np
 
@@ -24,30 +32,39 @@ from .frames import LARGE_PIECE
 
 CHUNK = LARGE_PIECE
 CHUNKS = 16
-LEAST = 16 << 10
-"""Payloads of fewer bytes go through the socket: their header is half of the work."""
+MIN_PAYLOAD = 16 << 10
+"""Smaller payloads go through the socket, because sending the header would already be half of the work."""
 BATCH = 4
-"""Chunks that are counted back together: each time may wake a thread of the sender."""
+"""The number of chunks that the receiver releases together, because each release may wake the sender's thread."""
 
 _FUTURE_WRITE = 0x10
 _SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | _FUTURE_WRITE | fcntl.F_SEAL_SEAL
 _SIZE = CHUNK * CHUNKS
 _NOTHING: Buffer = np.empty(0, np.uint8)
+_FD = struct.Struct("i")
+_TOKEN_SIZE = 16
+_MAX_UNCLAIMED = 32
+"""The number of segments that are kept until a client presents their token. Older ones are dropped."""
+
+
+def fits(size: int) -> bool:
+    """Return whether a payload of `size` bytes can go through shared memory."""
+    return MIN_PAYLOAD <= size <= CHUNK
 
 
 class Outgoing:
-    """The sender's side, for one thread at a time: its link sees to that. `OSError`: there is no such memory."""
+    """The sender's end of a segment. It is not thread-safe. Raises `OSError` if shared memory is unavailable."""
 
     def __init__(self) -> None:
         self._memory = _NOTHING
-        self._memory_fd = os.memfd_create("reknit-lane", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        self._back = -1
+        self._memory_fd = os.memfd_create("reknit-link", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self._release_fd = -1
         try:
             os.ftruncate(self._memory_fd, _SIZE)
-            # mapped before it is sealed: the one mapping that may write
+            # The memory is mapped before it is sealed, so this is the only writable mapping.
             self._memory = np.frombuffer(mmap.mmap(self._memory_fd, _SIZE), np.uint8)
             fcntl.fcntl(self._memory_fd, fcntl.F_ADD_SEALS, _SEALS)
-            self._back = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            self._release_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         except (OSError, ValueError) as error:
             self.close()
             raise OSError(f"no memory to share: {error}") from error
@@ -56,58 +73,59 @@ class Outgoing:
 
     @property
     def descriptors(self) -> list[int]:
-        """What the receiver needs; sent before `handed_over`."""
-        return [self._memory_fd, self._back]
+        """The descriptors to pass to the receiver. They are valid until `handed_over` is called."""
+        return [self._memory_fd, self._release_fd]
 
     def handed_over(self) -> None:
-        """The receiver has the memory: its descriptor is not needed any more."""
+        """Close the memory's descriptor after the receiver has mapped the segment."""
         os.close(self._memory_fd)
         self._memory_fd = -1
 
     def chunk(self, size: int) -> Buffer | None:
-        """Return where the next payload of `size` bytes (at most `CHUNK`) goes, or None while no chunk is free."""
+        """Return the buffer for the next payload of `size` bytes (at most `CHUNK`), or None if no chunk is free."""
         if not self._free:
             with contextlib.suppress(BlockingIOError):
-                self._free += os.eventfd_read(self._back)
+                self._free += os.eventfd_read(self._release_fd)
         if not self._free:
             return None
         at = self._next * CHUNK
         return self._memory[at : at + size]
 
     def filled(self) -> None:
-        """The chunk that `chunk` gave holds its payload; its header is sent next."""
+        """Mark the buffer that `chunk` returned as written. The caller sends its header next."""
         self._free -= 1
         self._next = (self._next + 1) % CHUNKS
 
     def wait(self, sock: socket.socket) -> None:
-        """Block until a chunk may be free. Raises OSError: the link's socket was shut down or its peer is gone."""
+        """Block until a chunk may be free. Raises `OSError` if either end has closed the link's socket."""
         poll = select.poll()
-        poll.register(self._back, select.POLLIN)
-        poll.register(sock, select.POLLIN | select.POLLRDHUP)  # nobody sends anything this way: readable is the end
-        if any(fd != self._back for fd, _ in poll.poll()):
+        poll.register(self._release_fd, select.POLLIN)
+        # The receiver never sends on this socket, so it becomes readable only when it is closed.
+        poll.register(sock, select.POLLIN | select.POLLRDHUP)
+        if any(fd != self._release_fd for fd, _ in poll.poll()):
             raise ConnectionResetError(
                 sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or errno.ECONNRESET, "closed by the peer"
             )
 
     def close(self) -> None:
-        """Free the descriptors; the memory goes with the last view of it."""
-        for fd in (self._memory_fd, self._back):
+        """Close the descriptors. The memory is unmapped when its last view is released."""
+        for fd in (self._memory_fd, self._release_fd):
             if fd >= 0:
                 os.close(fd)
-        self._memory_fd = self._back = -1
-        self._memory = _NOTHING  # a mapping holds a descriptor of its own
+        self._memory_fd = self._release_fd = -1
+        self._memory = _NOTHING  # The mapping holds a descriptor of its own.
 
 
 class Incoming:
-    """The receiver's side; both descriptors are its own from now on. `OSError`: that is no lane."""
+    """The receiver's end of a segment. It owns both descriptors, and raises `OSError` if they are invalid."""
 
-    def __init__(self, memory_fd: int, back: int) -> None:
+    def __init__(self, memory_fd: int, release_fd: int) -> None:
         self._memory = _NOTHING
-        self._back = back
+        self._release_fd = release_fd
         try:
             seals = fcntl.fcntl(memory_fd, fcntl.F_GET_SEALS)
             if seals & _SEALS != _SEALS or os.fstat(memory_fd).st_size != _SIZE:
-                raise OSError("not a lane")
+                raise OSError("not a sealed segment of the expected size")
             self._memory = np.frombuffer(mmap.mmap(memory_fd, _SIZE, mmap.MAP_SHARED, mmap.PROT_READ), np.uint8)
         except (OSError, ValueError) as error:
             self.close()
@@ -115,24 +133,118 @@ class Incoming:
         finally:
             os.close(memory_fd)
         self._next = 0
-        self._owed = 0
+        self._unreported = 0
 
     def payload(self, size: int) -> Buffer:
-        """Return the next payload, read-only; it stays until `release`."""
+        """Return a read-only view of the next payload, which is valid until `release` is called."""
         at = self._next * CHUNK
         return self._memory[at : at + size]
 
     def release(self) -> None:
-        """The payload is not needed any more."""
+        """Allow the sender to reuse the chunk of the current payload."""
         self._next = (self._next + 1) % CHUNKS
-        self._owed += 1
-        if self._owed == BATCH:
-            self._owed = 0
-            os.eventfd_write(self._back, BATCH)
+        self._unreported += 1
+        if self._unreported == BATCH:
+            self._unreported = 0
+            os.eventfd_write(self._release_fd, BATCH)
 
     def close(self) -> None:
-        """Free the descriptor; the memory goes with the last view of it."""
-        if self._back >= 0:
-            os.close(self._back)
-        self._back = -1
+        """Close the descriptor. The memory is unmapped when its last view is released."""
+        if self._release_fd >= 0:
+            os.close(self._release_fd)
+        self._release_fd = -1
         self._memory = _NOTHING
+
+
+class HandoffSocket:
+    """The Unix socket on which a listener receives segments from clients on the same host."""
+
+    def __init__(self) -> None:
+        self.name = ""  # Empty after `close`, and on systems without abstract sockets.
+        self._lock = threading.Lock()
+        self._unclaimed: dict[bytes, list[int]] = {}
+        self._sock: socket.socket | None = None
+        name = f"reknit-{secrets.token_hex(12)}"
+        with contextlib.suppress(OSError, AttributeError):
+            self._sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            self._sock.bind(f"\0{name}")
+            self.name = name
+
+    def take(self, token: bytes) -> Incoming | None:
+        """Return the segment that a client sent with this token, or None if there is no valid one."""
+        with self._lock:
+            self._receive_pending()
+            descriptors = self._unclaimed.pop(token, [])
+        if len(descriptors) != 2:
+            _close(descriptors)
+            return None
+        try:
+            return Incoming(*descriptors)
+        except OSError:
+            return None
+
+    def close(self) -> None:
+        """Close the socket and all unclaimed descriptors."""
+        with self._lock:
+            self.name = ""
+            if self._sock is not None:
+                self._receive_pending()
+                self._sock.close()
+                self._sock = None
+            for descriptors in self._unclaimed.values():
+                _close(descriptors)
+            self._unclaimed.clear()
+
+    def _receive_pending(self) -> None:
+        while self._sock is not None:
+            try:
+                token, extra, _, _ = self._sock.recvmsg(
+                    _TOKEN_SIZE, socket.CMSG_SPACE(2 * _FD.size), socket.MSG_CMSG_CLOEXEC
+                )
+            except OSError:
+                return
+            descriptors = [fd for _, _, data in extra for (fd,) in _FD.iter_unpack(data[: len(data) // 4 * 4])]
+            if len(token) == _TOKEN_SIZE and descriptors:
+                _close(self._unclaimed.pop(token, []))
+                self._unclaimed[token] = descriptors
+            else:
+                _close(descriptors)
+            while len(self._unclaimed) > _MAX_UNCLAIMED:
+                _close(self._unclaimed.pop(next(iter(self._unclaimed))))
+
+
+class Offer:
+    """The segment that a client offers during one hello handshake."""
+
+    def __init__(self) -> None:
+        self.segment: Outgoing | None = None  # Held until the server has accepted or declined it.
+
+    def __call__(self, name: str) -> bytes:
+        """Send a new segment to the named handoff socket. Return its token, or no bytes if sending fails."""
+        if not name:
+            return b""
+        token = secrets.token_bytes(_TOKEN_SIZE)
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+                sock.connect(f"\0{name}")
+                self.segment = Outgoing()
+                socket.send_fds(sock, [token], self.segment.descriptors)
+        except OSError:
+            self.settle(taken=False)
+            return b""
+        return token
+
+    def settle(self, *, taken: bool) -> Outgoing | None:
+        """Return the segment if the server has accepted it. Otherwise close it."""
+        segment, self.segment = self.segment, None
+        if segment is not None and taken:
+            segment.handed_over()
+            return segment
+        if segment is not None:
+            segment.close()
+        return None
+
+
+def _close(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)

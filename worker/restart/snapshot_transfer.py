@@ -24,7 +24,7 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
     """
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
     hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
-    return peer_connection.dial(peer, hello, context.secret, given_up=bool, made=id, tls=MutualTls.of(context))
+    return peer_connection.connect(peer, hello, context.secret, given_up=bool, made=id, tls=MutualTls.of(context))
 
 
 def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryview]) -> None:

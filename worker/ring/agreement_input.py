@@ -6,8 +6,8 @@ import time
 
 from reknit.checkpoint.manifest import offline_checkpoint_id
 from reknit.worker.collective.step_agreement import NEVER, Wishes
+from reknit.worker.links.connect_neighbours import Neighbours
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.open_and_close_links import Neighbours
 
 from .graceful_leave import Parting
 from .joining.result_stream import Feeder

@@ -8,8 +8,8 @@ from reknit.run.ring_repair_without_broker import PURPOSE, Death
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.links import peer_connection
-from reknit.worker.links.open_and_close_links import Neighbours
-from reknit.worker.links.peer_server import SideServer
+from reknit.worker.links.connect_neighbours import Neighbours
+from reknit.worker.links.peer_connection import SideServer
 
 from .recovery_report import RecoveryReport
 from .thread_exchange import Exchange

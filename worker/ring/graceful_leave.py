@@ -11,9 +11,8 @@ from collections.abc import Collection, Sequence
 from reknit.events import Range, WorkerLeaving, WorldChanged
 from reknit.worker.collective.all_gather import circulate
 from reknit.worker.collective.step_agreement import Settled, relieved
-from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.open_and_close_links import Neighbours
 
 from . import recovery_decision
 from .ledger_queue import Pending

@@ -10,9 +10,8 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError
 from reknit.worker.collective import resend_result
 from reknit.worker.collective.all_gather import circulate
-from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
 from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.open_and_close_links import Neighbours
 
 from . import hash_chain, recovery_decision
 from .graceful_leave import Parting

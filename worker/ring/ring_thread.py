@@ -20,11 +20,10 @@ from reknit.worker.collective.resend_result import Committed
 from reknit.worker.collective.route import route
 from reknit.worker.collective.step_agreement import Plan, Settled
 from reknit.worker.data.file_cache.peer_files import FileServer
-from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.links.open_and_close_links import Neighbours
 from reknit.worker.process import cpu_priority
 
 from . import early_stop
@@ -82,7 +81,7 @@ class Engine:
                 context.secret,
                 context.host,
                 self._arrived,
-                lanes=context.lanes,
+                share_memory=context.lanes,
                 tls=MutualTls.of(context),
             )
         )

@@ -79,8 +79,8 @@ class Scene:
         self.spares = set(spares)
         self.total = total
         self.seeds = {name: place if differ else 0 for place, name in enumerate(names)}
-        self._real = (shared_memory.LEAST, connect_neighbours.HELLO_PATIENCE)
-        shared_memory.LEAST, connect_neighbours.HELLO_PATIENCE = 1024 if lanes else shared_memory.LEAST, 0.5
+        self._real = (shared_memory.MIN_PAYLOAD, connect_neighbours.HELLO_TIMEOUT)
+        shared_memory.MIN_PAYLOAD, connect_neighbours.HELLO_TIMEOUT = 1024 if lanes else shared_memory.MIN_PAYLOAD, 0.5
         self.wires = Wires(self._rule)
         self.rings = Rings()
         self.dead: set[str] = set()
@@ -106,7 +106,7 @@ class Scene:
         self.wires.release.set()
         self.rings.close()
         self.wires.close()
-        shared_memory.LEAST, connect_neighbours.HELLO_PATIENCE = self._real
+        shared_memory.MIN_PAYLOAD, connect_neighbours.HELLO_TIMEOUT = self._real
 
     # -------------------------------------------------------------------------------------------------- the plot
 

@@ -41,7 +41,7 @@ def big():
 
 def call(member: Member, worker: str = "c", purpose: str = "feed", generation: int = 1) -> socket.socket:
     greeting = Hello("job", purpose, generation, worker, 1, member.worker)
-    return peer_connection.dial(member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None)
+    return peer_connection.connect(member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None)
 
 
 def begin(member: Member, after: int | None = None) -> tuple[socket.socket, dict]:

@@ -26,7 +26,9 @@ def test_a_learner_that_goes_away_while_it_waits_is_not_copied_for(course):
     course.advance(1)
     member = course.members["m0"]
     greeting = Hello("job", "state", 1, "c", 1, "m0")
-    with peer_connection.dial(member.member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None) as sock:
+    with peer_connection.connect(
+        member.member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None
+    ) as sock:
         peer_connection.send(sock, {"at_least": 5})
         wait_until(lambda: member.shared.copies.wanted)
     wait_until(lambda: not member.shared.copies.wanted)
@@ -38,7 +40,9 @@ def test_a_teacher_that_is_closed_ends_its_transfers(course):
     course.advance(1)
     member = course.members["m0"]
     greeting = Hello("job", "state", 1, "c", 1, "m0")
-    with peer_connection.dial(member.member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None) as sock:
+    with peer_connection.connect(
+        member.member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None
+    ) as sock:
         peer_connection.send(sock, {"at_least": 5})
         wait_until(lambda: member.shared.copies.wanted)
         thread = threading.Thread(target=member.close)
@@ -57,7 +61,7 @@ def test_a_question_that_does_not_fit_ends_the_connection(course, ask):
     course.advance(1)
     greeting = Hello("job", "state", 1, "c", 1, "m0")
     member = course.members["m0"].member
-    with peer_connection.dial(member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None) as sock:
+    with peer_connection.connect(member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None) as sock:
         peer_connection.send(sock, ask)
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)

@@ -35,8 +35,8 @@ FIRST, MIDDLE, LAST = Route(0, 2, 3, 0, 1), Route(1, 2, 3, 1, 1), Route(2, 2, 3,
 def test_a_frame_that_is_not_due_is_refused(
     where: Route, kind: Kind, piece: int, coverage: int, step: int, size: int
 ) -> None:
-    before, mine = linked(lanes=False)
-    onward, behind = linked(lanes=False)
+    before, mine = linked(share_memory=False)
+    onward, behind = linked(share_memory=False)
     try:
         before.send(kind, step, piece, coverage, bytes(size))
         result = np.full(32, 7, np.uint8)

@@ -53,7 +53,7 @@ def connect(listener: Listener) -> socket.socket:
 def test_a_wrong_claim_is_refused_by_name(listener, claim, secret, oldest, why):
     listener.forget_before(oldest)
     with connect(listener) as sock, pytest.raises((Refused, OSError), match=why):
-        peer_authentication.dial(sock, claim, secret)
+        peer_authentication.initiate(sock, claim, secret)
     assert listener.take("ring", claim.generation, "a") is None
 
 
@@ -73,7 +73,7 @@ def test_a_proof_cannot_be_replayed(listener):
             return self.sock.recv(count)
 
     with connect(listener) as sock:
-        peer_authentication.dial(Recording(sock), greeting(), "secret")
+        peer_authentication.initiate(Recording(sock), greeting(), "secret")
     wait_until(lambda: listener.take("ring", 3, "a") is not None)
     with connect(listener) as sock:
         sock.sendall(b"".join(sent))
@@ -88,7 +88,7 @@ def test_garbage_on_the_port_delays_nobody(listener, garbage):
     with connect(listener) as noise:
         noise.sendall(garbage)
         with connect(listener) as sock:
-            peer_authentication.dial(sock, greeting(), "secret")
+            peer_authentication.initiate(sock, greeting(), "secret")
         wait_until(lambda: listener.take("ring", 3, "a") is not None)
 
 
@@ -100,7 +100,7 @@ def test_a_hundred_silent_connections_do_not_block_a_later_one_for_ever(listener
     def arrived() -> bool:
         with connect(listener) as sock:
             try:
-                peer_authentication.dial(sock, greeting(), "secret")
+                peer_authentication.initiate(sock, greeting(), "secret")
             except (OSError, Refused):
                 return False
         return True
@@ -111,16 +111,16 @@ def test_a_hundred_silent_connections_do_not_block_a_later_one_for_ever(listener
 def test_a_later_generation_is_kept_an_older_one_is_closed(listener):
     for generation in (3, 4):
         with connect(listener) as sock:
-            peer_authentication.dial(sock, greeting(generation=generation), "secret")
+            peer_authentication.initiate(sock, greeting(generation=generation), "secret")
     wait_until(lambda: len(listener._waiting) == 2)
     listener.forget_before(4)
     assert listener.take("ring", 3, "a") is None
     assert listener.take("ring", 4, "a") is not None
 
 
-@pytest.fixture(params=[False, True], ids=["socket", "lane"])
+@pytest.fixture(params=[False, True], ids=["socket", "shared-memory"])
 def pair(request) -> Callable[[], tuple[Link, Link]]:
-    return lambda: linked(lanes=request.param)
+    return lambda: linked(share_memory=request.param)
 
 
 def test_frames_arrive_in_order_whatever_the_kernel_takes_at_once(pair):

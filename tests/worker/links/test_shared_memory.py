@@ -21,15 +21,14 @@ from reknit.worker.links.frames import Header, Kind
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.links.shared_memory import CHUNK, CHUNKS, LEAST, Incoming, Outgoing
-from reknit.worker.links.shared_memory_setup import Door, Offer
+from reknit.worker.links.shared_memory import CHUNK, CHUNKS, MIN_PAYLOAD, HandoffSocket, Incoming, Offer, Outgoing
 from support.ring.links import GENERATION, linked
 from support.ring.rings import wait_until
 
 
 @pytest.fixture
 def ends():
-    left, right = linked(lanes=True)
+    left, right = linked(share_memory=True)
     yield left, right
     left.close()
     right.close()
@@ -56,18 +55,18 @@ def test_a_chunk_is_not_written_again_before_it_was_released(ends):
     assert left.done == CHUNKS
     assert [bytes(view) for view in held] == sent[:CHUNKS]
     for _ in range(CHUNKS):
-        right._in_lane = True
+        right._payload_is_shared = True
         right.release()
     right._incoming._next = 0
     for number in range(CHUNKS, len(sent)):
         header = right.receive_header()
-        assert (header.piece, header.lane) == (number, True)
+        assert (header.piece, header.shared) == (number, True)
         assert right.receive_payload(header) == sent[number]
     assert left.drain(10)
     assert left.done == left.issued
 
 
-def test_what_is_made_in_the_lane_is_read_there(ends):
+def test_reserved_payload_is_read_in_place(ends):
     left, right = ends
     for number in range(2 * CHUNKS):
         place = left.reserve(CHUNK)
@@ -77,7 +76,7 @@ def test_what_is_made_in_the_lane_is_read_there(ends):
         header = right.receive_header()
         elsewhere = np.full(CHUNK, 255, np.uint8)
         found = right.payload(elsewhere)
-        assert header.lane
+        assert header.shared
         assert (found == number).all()
         assert (elsewhere == 255).all()
         assert not found.flags.writeable
@@ -97,20 +96,20 @@ def test_nothing_is_reserved_while_frames_wait(ends):
     assert left.reserve(CHUNK) is not None
 
 
-@pytest.mark.parametrize("size", [1, LEAST - 1, CHUNK + 1, 5 * CHUNK])
+@pytest.mark.parametrize("size", [1, MIN_PAYLOAD - 1, CHUNK + 1, 5 * CHUNK])
 def test_small_and_huge_payloads_go_through_the_socket(ends, size):
     left, right = ends
     payload = pattern(size, size)
     left.send(Kind.TOKEN, 1, 0, 0, payload)
     header = right.receive_header()
-    assert not header.lane
+    assert not header.shared
     assert right.receive_payload(header) == payload
     assert left.reserve(size) is None
 
 
 @pytest.mark.parametrize("end", ["abort", "close-peer", "kill-peer"])
 def test_a_sender_without_chunks_notices_the_end_of_the_peer(end):
-    left, right = linked(lanes=True)
+    left, right = linked(share_memory=True)
     failed = threading.Event()
     left._on_error = failed.set
     for number in range(2 * CHUNKS):
@@ -134,7 +133,7 @@ def test_a_sender_without_chunks_notices_the_end_of_the_peer(end):
 
 
 def test_what_was_sent_survives_the_end_of_the_sender():
-    left, right = linked(lanes=True)
+    left, right = linked(share_memory=True)
     sent = [pattern(n, CHUNK) for n in range(CHUNKS)]
     for number, payload in enumerate(sent):
         left.send(Kind.FINAL, 1, number, 1, payload)
@@ -148,31 +147,31 @@ def test_what_was_sent_survives_the_end_of_the_sender():
     right.close()
 
 
-def test_a_header_that_does_not_fit_the_lane_is_refused(ends):
+def test_header_with_invalid_shared_payload_is_rejected(ends):
     left, right = ends
-    left._sock.sendall(Header(Kind.REDUCE, GENERATION, 1, 0, 1, CHUNK + 1, lane=True).pack())
-    with pytest.raises(LinkBroken, match="lane"):
+    left._sock.sendall(Header(Kind.REDUCE, GENERATION, 1, 0, 1, CHUNK + 1, shared=True).pack())
+    with pytest.raises(LinkBroken, match="shared memory"):
         right.receive_header()
-    left, right = linked(lanes=False)
-    left._sock.sendall(Header(Kind.REDUCE, GENERATION, 1, 0, 1, CHUNK, lane=True).pack())
-    with pytest.raises(LinkBroken, match="lane"):
+    left, right = linked(share_memory=False)
+    left._sock.sendall(Header(Kind.REDUCE, GENERATION, 1, 0, 1, CHUNK, shared=True).pack())
+    with pytest.raises(LinkBroken, match="shared memory"):
         right.receive_header()
     left.close()
     right.close()
 
 
-def test_links_with_lanes_leave_nothing_behind():
-    linked(lanes=True)[0].close()
-    before, mapped = descriptors(), Path("/proc/self/maps").read_text().count("reknit-lane")
+def test_closed_links_leak_no_descriptors_or_mappings():
+    linked(share_memory=True)[0].close()
+    before, mapped = descriptors(), Path("/proc/self/maps").read_text().count("reknit-link")
     for _ in range(20):
-        left, right = linked(lanes=True)
+        left, right = linked(share_memory=True)
         left.send(Kind.REDUCE, 1, 0, 1, bytes(CHUNK))
         assert right.receive_payload(right.receive_header()) == bytes(CHUNK)
         left.close()
         right.close()
     del left, right
     assert descriptors() <= before
-    assert Path("/proc/self/maps").read_text().count("reknit-lane") <= mapped
+    assert Path("/proc/self/maps").read_text().count("reknit-link") <= mapped
 
 
 def test_the_receiver_can_neither_write_nor_shrink_the_memory():
@@ -187,32 +186,32 @@ def test_the_receiver_can_neither_write_nor_shrink_the_memory():
     outgoing.close()
 
 
-def test_memory_that_is_no_lane_is_refused():
+def test_invalid_segment_is_rejected():
     unsealed = os.memfd_create("x", os.MFD_ALLOW_SEALING)
     os.ftruncate(unsealed, shared_memory._SIZE)
-    with pytest.raises(OSError, match="not a lane"):
+    with pytest.raises(OSError, match="not a sealed segment"):
         Incoming(unsealed, os.eventfd(0))
     small = os.memfd_create("x", os.MFD_ALLOW_SEALING)
     fcntl.fcntl(small, fcntl.F_ADD_SEALS, shared_memory._SEALS)
-    with pytest.raises(OSError, match="not a lane"):
+    with pytest.raises(OSError, match="not a sealed segment"):
         Incoming(small, os.eventfd(0))
     with pytest.raises(OSError, match="cannot be shared"):
         Incoming(os.open(os.devnull, os.O_RDWR), os.eventfd(0))
 
 
-def test_garbage_at_the_door_delays_nobody_and_leaves_nothing():
-    door = Door()
+def test_handoff_socket_discards_garbage_without_blocking_or_leaking():
+    handoff = HandoffSocket()
     before = descriptors()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as noise:
-        noise.connect(f"\0{door.name}")
+        noise.connect(f"\0{handoff.name}")
         for payload, fds in ((b"", []), (b"x" * 99, []), (secrets.token_bytes(16), [0, 1, 2, 0, 1])):
             socket.send_fds(noise, [payload], fds)
         offer = Offer()
-        token = offer(door.name)
-        assert door.take(secrets.token_bytes(16)) is None
-        taken = door.take(token)
+        token = offer(handoff.name)
+        assert handoff.take(secrets.token_bytes(16)) is None
+        taken = handoff.take(token)
         assert taken is not None
-        assert door.take(token) is None, "a lane is taken once"
+        assert handoff.take(token) is None, "a segment can be claimed only once"
         kept = offer.settle(taken=True)
         for number in range(200):  # and nobody reads meanwhile
             try:
@@ -220,30 +219,30 @@ def test_garbage_at_the_door_delays_nobody_and_leaves_nothing():
             except BlockingIOError:
                 assert number, "the queue was empty"
                 break
-        assert Offer()(door.name) == b"", "a door that is full gives no lane"
+        assert Offer()(handoff.name) == b"", "an offer fails when the queue is full"
     taken.close()
     kept.close()
-    door.close()
+    handoff.close()
     assert descriptors() < before
 
 
-def test_a_dialer_that_is_not_let_in_leaves_no_lane():
+def test_rejected_client_leaks_no_segment():
     listener = Listener("job", "b", "secret", "127.0.0.1", lambda: None)
     host, _, port = listener.address.rpartition(":")
     before = descriptors()
     with socket.create_connection((host, int(port)), timeout=5) as sock:
         offer = Offer()
         with pytest.raises((peer_authentication.Refused, OSError)):
-            peer_authentication.dial(sock, Hello("job", "ring", 3, "a", 1, "b"), "wrong", offer)
+            peer_authentication.initiate(sock, Hello("job", "ring", 3, "a", 1, "b"), "wrong", offer)
         assert offer.settle(taken=False) is None
     wait_until(lambda: bool(listener.refusals))
     wait_until(lambda: descriptors() <= before)
     listener.close()
 
 
-_DIAL = """
+_OFFER = """
 import socket, sys
-from reknit.worker.links.shared_memory_setup import Offer
+from reknit.worker.links.shared_memory import Offer
 from reknit.worker.links import peer_authentication
 print(Offer()(sys.argv[1]).hex() or "unreachable")
 """
@@ -251,18 +250,18 @@ print(Offer()(sys.argv[1]).hex() or "unreachable")
 
 @pytest.mark.skipif(shutil.which("unshare") is None, reason="no unshare")
 @pytest.mark.parametrize("apart", [False, True])
-def test_a_door_is_reached_within_a_network_namespace_only(apart):
-    """Two namespaces are two hosts: a lane between them would go around the network that is between them."""
+def test_handoff_socket_is_reachable_only_within_its_network_namespace(apart):
+    """Two namespaces count as two hosts, so shared memory must not bypass the network between them."""
     namespace = ["unshare", "--user", "--map-root-user", "--net"] if apart else []
     if apart and subprocess.run([*namespace, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no network namespaces here")
-    door = Door()
+    handoff = HandoffSocket()
     said = subprocess.run(
-        [*namespace, sys.executable, "-c", _DIAL, door.name], capture_output=True, text=True, check=True, timeout=60
+        [*namespace, sys.executable, "-c", _OFFER, handoff.name], capture_output=True, text=True, check=True, timeout=60
     ).stdout.strip()
     assert (said == "unreachable") == apart
     if not apart:
-        taken = door.take(bytes.fromhex(said))
-        assert taken is not None, "the dialer is dead, what it shared is not"
+        taken = handoff.take(bytes.fromhex(said))
+        assert taken is not None, "the segment outlives the client's process"
         taken.close()
-    door.close()
+    handoff.close()

@@ -18,7 +18,7 @@ from reknit.runtime.errors import ReknitError
 from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.links.peer_server import SideServer
+from reknit.worker.links.peer_connection import SideServer
 
 if TYPE_CHECKING:
     from reknit.worker.links.listener import Listener
@@ -49,7 +49,7 @@ class Bandwidth:
 
             with contextlib.suppress(OSError):
                 self._listener = Listener(
-                    own.job, own.node, own.secret, own.host, self._arrived, lanes=False, tls=self._tls
+                    own.job, own.node, own.secret, own.host, self._arrived, share_memory=False, tls=self._tls
                 )
         return self._listener.address if self._listener is not None else ""
 
@@ -84,7 +84,9 @@ class Bandwidth:
         hello = Hello(own.job, _PURPOSE, 0, own.node, 0, peer.node)
         with (
             contextlib.suppress(OSError, ReknitError),
-            peer_connection.dial(peer, hello, own.secret, given_up=lambda: self._quiet, made=id, tls=self._tls) as sock,
+            peer_connection.connect(
+                peer, hello, own.secret, given_up=lambda: self._quiet, made=id, tls=self._tls
+            ) as sock,
         ):
             self.measured = {**self.measured, peer.node: _rate(sock)}
 

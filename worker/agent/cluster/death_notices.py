@@ -72,7 +72,7 @@ class DeathNotices:
         hello = Hello(context.job, PURPOSE, generation, context.node, 0, member.worker)
         with (
             contextlib.suppress(OSError, ReknitError),
-            peer_connection.dial(
+            peer_connection.connect(
                 member, hello, context.secret, given_up=lambda: not self._dead, made=id, tls=MutualTls.of(context)
             ) as sock,
         ):

@@ -29,7 +29,7 @@ from reknit.runtime.errors import ReknitError
 from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.links.peer_server import SideServer
+from reknit.worker.links.peer_connection import SideServer
 
 from .disk_cache import DiskCache, digest_of_text
 
@@ -152,7 +152,7 @@ class Peers:
     def _dial(self, member: Member) -> socket.socket:
         here = self._context
         greeting = Hello(here.job, _PURPOSE, _ANY_WORLD, here.worker, here.incarnation, member.worker)
-        return peer_connection.dial(
+        return peer_connection.connect(
             member, greeting, here.secret, given_up=lambda: False, made=lambda _sock: None, tls=MutualTls.of(here)
         )
 

@@ -233,7 +233,7 @@ class Candidate:
         """Read one member's feed until it ends; raises when it breaks."""
         shared, context = self._shared, self._shared.context
         greeting = Hello(context.job, "feed", generation, shared.worker, shared.incarnation, feeder.worker)
-        with peer_connection.dial(
+        with peer_connection.connect(
             feeder,
             greeting,
             context.secret,

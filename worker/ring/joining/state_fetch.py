@@ -131,7 +131,7 @@ class Fetcher:
         """One transfer, as `state_server` answers it."""
         shared, context = self._shared, self._shared.context
         greeting = Hello(context.job, "state", generation, shared.worker, shared.incarnation, teacher.worker)
-        with peer_connection.dial(
+        with peer_connection.connect(
             teacher, greeting, context.secret, given_up=self._given_up, made=self._made, tls=MutualTls.of(context)
         ) as sock:
             peer_connection.send(sock, {"at_least": at_least})

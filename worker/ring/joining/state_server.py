@@ -20,7 +20,7 @@ from collections.abc import Callable
 import xxhash
 
 from reknit.worker.links import peer_connection
-from reknit.worker.links.peer_server import SideServer
+from reknit.worker.links.peer_connection import SideServer
 from reknit.worker.process.cpu_priority import stand_back
 from reknit.worker.ring.copy_requests import CopyWanted, StateCopy
 from reknit.worker.ring.thread_exchange import Exchange
