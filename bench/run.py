@@ -38,7 +38,6 @@ PARTS: dict[str, tuple[str, ...]] = {
     "allreduce": ("allreduce.py", "--workers", "2,4", "--rounds", "3"),
     "overlap": ("overlap.py", "--workers", "2", "--rounds", "2"),
     "throughput": ("throughput.py", "--quick"),
-    "ciphers": ("ciphers.py",),
     "secure": ("secure.py", "--rounds", "1"),
     "checkpoint": ("checkpoint.py", "--rounds", "1"),
     "told_steps": ("told_steps.py",),
