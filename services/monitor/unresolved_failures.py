@@ -44,7 +44,7 @@ class Incidents:
                 return dataclasses.replace(self, exited={**self.exited, event.worker: event})
             case WorkerDiverged():
                 events = self.nodes_diverged.get(event.node, ())
-                if event.by != "script":  # that is no sign of bad memory
+                if event.by != "script" and event.what != "gradient":  # The script is the likelier cause of these.
                     events = (*events, event)
                 return dataclasses.replace(
                     self,

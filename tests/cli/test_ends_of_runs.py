@@ -158,15 +158,15 @@ LONGER = (
     HEAD
     + """
 epochs, micro_batch = int(sys.argv[1]), int(sys.argv[2])
-cycle = torch.optim.lr_scheduler.OneCycleLR(opt, max_lr=0.1, total_steps=60 // micro_batch * epochs)
+cosine = torch.optim.lr_scheduler.CosineAnnealingLR(opt, T_max=60 // micro_batch * epochs)
 with reknit.join() as ring:
-    ring.track(model=model, opt=opt, cycle=cycle)
+    ring.track(model=model, opt=opt, cosine=cosine)
     for step in ring.steps(data, micro_batch=micro_batch, slots=4, epochs=epochs, seed=0):
         for a, b in step:
             step.backward(F.cross_entropy(model(a), b))
-        opt.step(), cycle.step()
+        opt.step(), cosine.step()
         if ring.lead:
-            print("AT", step.index, cycle.total_steps, flush=True)
+            print("AT", step.index, cosine.T_max, flush=True)
 """
 )
 
@@ -181,10 +181,11 @@ def test_more_epochs_and_other_batches(place: Place) -> None:
     assert "there is nothing to resume" in nothing
     train(script, "2", "10")
     more = train("--resume", "latest", "--nproc-per-node", "3", script, "4", "10")
-    assert re.findall(r"AT (\d+) (\d+)", more)[0] == ("12", "24")
-    assert "cycle goes on with total_steps=24, not total_steps=12" in more
+    assert re.findall(r"AT (\d+) (\d+)", more)[0] == ("12", "12"), "the scheduler keeps its saved length"
+    assert "saved at step 12 of 12, and this run resumes at step 12 of 24" in more
     smaller = train("--resume", "latest", "--nproc-per-node", "2", script, "8", "5")
-    assert re.findall(r"AT (\d+) (\d+)", smaller)[0] == ("48", "96"), smaller
+    assert re.findall(r"AT (\d+) (\d+)", smaller)[0] == ("48", "12"), smaller
+    assert "saved at step 24 of 24, and this run resumes at step 48 of 96" in smaller
     assert place.json("ledger", "verify", "--job", "m")["ok"]
     other = train("--resume", "latest", script, "2", "10", code=1)
     assert "has 96 steps" in other

@@ -351,6 +351,8 @@ def train(
     """
     c = make(case, (seeds or {}).get(ring.id, 0))
     ring.track(**c.objects())
+    if isinstance(c, Odd):
+        ring.merge("model.mean", "mean")
     trail = {}
     nonfinite = {}
     for step in ring.steps(c.dataset, micro_batch=c.micro, slots=c.slots, epochs=epochs or c.epochs, seed=SEED):

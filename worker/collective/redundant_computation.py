@@ -14,7 +14,12 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal
 
+import xxhash
+
 from reknit.events import Range
+from reknit.runtime.large_buffers import Buffer
+
+from .pieces import Shape
 
 FIRST = 2
 """All of a run's first so many steps are audited, and a newcomer's."""
@@ -49,7 +54,6 @@ class Try:
     worker: str  # who
     batch: int  # digest of the micro-batch as it was fetched; 0: it cannot be digested
     gradient: int  # digest of the gradient
-    sound: bool = True  # its machine still computes what it did when it registered, as far as the canary shows
     left_out: bool = False  # nothing came of it, since the script has caught an error: is it the others' too?
     new: bool = False  # its state came from a peer, and no slot of it was compared since
 
@@ -64,7 +68,6 @@ class Verdict:
     right: str = ""  # who speaks for the others: one that is right, if that is known
     in_batch: bool = False  # what differs is in the micro-batch already, before the script has touched it
     checked: int = 0  # slots that more than one worker has computed, and that were equal
-    sound: bool = True  # the machines of the wrong ones still compute what they did, as far as the canary shows
 
     @property
     def commits(self) -> bool:
@@ -74,6 +77,14 @@ class Verdict:
 
 AGREED = Verdict()
 """Of a step in which nothing was compared."""
+
+
+def gradient_digest(shape: Shape, buffer: Buffer) -> int:
+    """Return a nonzero digest of the gradients in a slot's flat buffer, without module buffers and counters."""
+    hasher = xxhash.xxh3_64()
+    for section in shape.sections:
+        hasher.update(buffer[section.start : section.start + section.gradients].data)
+    return hasher.intdigest() or 1
 
 
 def due(step: int, began: int = 0) -> bool:
@@ -160,26 +171,19 @@ def _judge_gradients(slot: int, tries: Sequence[Try], jury: Sequence[str]) -> Ve
     Of two that differ, who has come later and never agreed with anybody is wrong: the run is what the other one has.
     """
     gradients = _each(tries, lambda t: t.gradient)
-    chance = Verdict("chance", slot, right=jury[0])
     steady = {worker: next(iter(had)) for worker, had in gradients.items() if len(had) == 1}
     right = _most(steady, jury)
-    unsound = {t.worker for t in tries if not t.sound}
     if right:
-        verdict = _blame("machine", slot, {w: steady.get(w, 0) for w in gradients}, right, jury)
-        return dataclasses.replace(verdict, sound=not unsound & {*verdict.wrong})
-    if not steady or (len(steady) < len(gradients) and len(set(steady.values())) > 1):
-        return chance
-    if 0 < len(unsound) < len(gradients):
-        return _put_out(slot, unsound, jury, sound=False)
+        return _blame("machine", slot, {w: steady.get(w, 0) for w in gradients}, right, jury)
     if len(steady) < len(gradients):
-        return chance
+        return Verdict("chance", slot, right=jury[0])
     new = {t.worker for t in tries if t.new}
     return _put_out(slot, new, jury) if 0 < len(new) < len(gradients) else Verdict("unknown", slot, tuple(jury))
 
 
-def _put_out(slot: int, wrong: Collection[str], jury: Sequence[str], *, sound: bool = True) -> Verdict:
+def _put_out(slot: int, wrong: Collection[str], jury: Sequence[str]) -> Verdict:
     right = next(worker for worker in jury if worker not in wrong)
-    return Verdict("machine", slot, tuple(worker for worker in jury if worker in wrong), right, sound=sound)
+    return Verdict("machine", slot, tuple(worker for worker in jury if worker in wrong), right)
 
 
 def _each(tries: Sequence[Try], what: Callable[[Try], int]) -> dict[str, set[int]]:
@@ -204,13 +208,9 @@ def _blame(
 
 HINT = "run it with a third worker, which tells whose fault it is; the run goes back to its last checkpoint"
 _SHOWN = 8
-_SCRIPT = (
-    "Its processor computes known kernels as it did at the begin, so most likely the script does something else there: "
-    "by a file, the time, an environment variable, ring.id, or what it keeps. If it does not, test memory and processor"
-)
-_MACHINE = (
-    "Its processor or memory computes wrongly: known kernels give something else there than when it registered. Test "
-    "the machine"
+_GRADIENT_HINT = (
+    "Check whether the script depends on untracked state (pass it to ring.track), a file, the time, an environment "
+    "variable or ring.id. If it does not, test the processor and memory of that machine"
 )
 
 
@@ -240,7 +240,7 @@ def words(
     if verdict.cause == "machine":
         return (
             f"{wrong} computes another gradient than {verdict.right} from the same weights and micro-batch: {slot}. "
-            + (_SCRIPT if verdict.sound else _MACHINE)
+            + _GRADIENT_HINT
             + _committed(verdict, step, compared)
         )
     if verdict.cause == "left out":

@@ -42,7 +42,6 @@ class SlotNote:
     # name -> (sum, weight); the global mean is the sum of sums over the sum of weights, in slot order.
     metrics: Sums = dataclasses.field(default_factory=dict)
     nonfinite: tuple[int, ...] = ()  # sample ids of the slot if its gradient or loss holds NaN or Inf, else empty
-    proof: int = 0  # digest of its gradient, told for one slot a step while a newcomer learns; else 0
     lane: LaneNote | None = None  # of a stream, if there is something to say
     goes_on: bool = False  # the optimizer's step takes another round of slots after this one
 
@@ -92,8 +91,6 @@ class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
     after: int = 0  # result chain after this step, as the last active has it: who got another result was sent it wrong
     state: int = 0
-    rehearse: bool = False  # somebody learns: in the next step one slot's gradient is proved
-    proof: tuple[int, ...] = ()  # (slot, digest of its gradient), or empty
     # what came of slots that several workers computed. If it does not commit, nothing else here counts.
     audit: Verdict = AGREED
     # as in the wishes; if there are any, nothing is committed: `owners` are those of the same step.
@@ -189,8 +186,6 @@ def settle(
         chain=wishes.chain,
         weights=wishes.weights,
         state=wishes.state,
-        rehearse=wishes.fed and not stop,
-        proof=next(((note.slot, note.proof) for note in wishes.notes if note.proof), ()),
         switch=wishes.switch if wishes.switch > generation and not stop else 0,
         metrics=means(metrics),
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),

@@ -6,13 +6,10 @@ import time
 
 from reknit.checkpoint.manifest import offline_checkpoint_id
 from reknit.worker.collective.step_agreement import NEVER, Wishes
-from reknit.worker.links.link import LinkBroken
-from reknit.worker.links.open_and_close_links import Neighbours
 
 from .graceful_leave import Parting
 from .joining.result_stream import Feeder
 from .ledger_queue import Pending
-from .majority_vote import Diverged
 from .thread_exchange import Exchange
 
 FED_LATELY = 10.0
@@ -24,11 +21,8 @@ LAST_CHECKPOINT = 10.0
 class Voice:
     """Speaks for one worker."""
 
-    def __init__(
-        self, shared: Exchange, links: Neighbours, ledger: Pending, *, parting: Parting, feeder: Feeder
-    ) -> None:
+    def __init__(self, shared: Exchange, ledger: Pending, *, parting: Parting, feeder: Feeder) -> None:
         self._shared = shared
-        self._links = links
         self._parting = parting
         self._feeder = feeder
         self._ledger = ledger
@@ -47,15 +41,11 @@ class Voice:
             self._stays_until = 0.0
 
     def wishes(self) -> Wishes:
-        """What is said of the step that is reduced (engine thread); waits for its audit and the digest of its weights.
-
-        Raises:
-            Diverged: the weights changed meanwhile, and nobody is here who could have the right ones.
-            LinkBroken: the weights changed meanwhile: the roll call finds out who has the right ones.
-        """
+        """Return this worker's input to the step agreement. Blocks until its digests are ready (engine thread)."""
         shared = self._shared
         tries = shared.own_tries()
-        weights, fed, now = self._own_weights(), self._teaches_outside(), time.monotonic()
+        weights = shared.own_weights() if shared.own_slots() else 0
+        fed, now = self._teaches_outside(), time.monotonic()
         # between two actives one without slots speaks too; but nothing is missing where it has left the loop
         away = shared.away and bool(shared.own_slots())
         leaves = bool(shared.leaving) and now >= self._stays_until
@@ -100,20 +90,3 @@ class Voice:
             self._fed_lately = now + FED_LATELY, step + 1
         until, last = self._fed_lately
         return fed or now < until or step <= last
-
-    def _own_weights(self) -> int:
-        """The digest of the weights that our slots were computed with, 0 if we computed none; raises as `wishes`."""
-        shared = self._shared
-        if not shared.own_slots():
-            return 0
-        digest = shared.own_weights()
-        if shared.weights.before:
-            why = f"the weights changed while step {shared.step} was computed with them"
-            if self._links.following is not None:
-                raise LinkBroken("next", f"diverged: {why}")
-            raise Diverged(
-                f"{why}, and no other worker has them",
-                hint="bad memory, or a script that changes weights through .data in its forward pass "
-                "(then run it with --no-verify-weights); the run goes back to its last checkpoint",
-            )
-        return digest

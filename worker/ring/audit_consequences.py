@@ -68,7 +68,6 @@ class Auditor:
             return
         with self._shared.cv:
             self._shared.auditing.on = False
-            self._shared.auditing.chance = True
         if self._shared.worker != verdict.right:
             return
         words = redundant_computation.words(verdict, step, self._shared.samples(step, verdict.slot), self._chance())
@@ -90,7 +89,6 @@ class Auditor:
                         generation=world.generation,
                         step=step,
                         what="data" if verdict.cause == "data" else "gradient",
-                        by="script" if verdict.cause == "machine" and verdict.sound else "majority",
                         digest=0,
                         right=0,
                         observer=self._shared.worker,

@@ -22,7 +22,6 @@ class Auditing:
 
     Attributes:
         on: slots of this run are audited: others take part, and micro-batches are reproducible as far as is known.
-        chance: the script is known not to be reproducible: a newcomer need not try either.
         began: first step of the worker that has computed for the shortest time: of all, where they began together.
         compared: newest step of which slots were compared, -1 for none.
         new: this worker's state came from a peer, and no slot of it was compared since.
@@ -34,7 +33,7 @@ class Auditing:
 
     def __init__(self, shared: SharedState) -> None:
         self.on = shared.context.verify_weights and not shared.context.alone
-        self.chance = self.new = False
+        self.new = False
         self.began = NEVER
         self.compared = self.contested = -1
         self.caught = ""  # the error that the script caught last, so that nothing came of a slot

@@ -1,13 +1,11 @@
 """Whose bits are right when the members of a ring, which must all have the same, do not: pure.
 
-    verdict = weigh("weights", "step 41", [Ballot(worker, digest, vouched, doubt), …])
+    verdict = weigh("weights", "step 41", [Ballot(worker, digest, vouched), …])
 
 Each member says which digest it has. Members are witnesses, and a witness counts only for what it knows by itself:
 
 * who has received its state from a peer since it was last compared (`vouched` is False) repeats what that peer had:
   such members that agree with each other are one witness, and none at all beside one who was compared;
-* who has found its own bits changed under it is a witness for what it had before (`before`). When most say so at once,
-  and have equal bits all the same, it is the script that changes them, and that is void;
 * who has not told its digest is asked before anything is decided that it could turn.
 
 A digest is right when more than half of the witnesses have it. Otherwise nobody can tell, and that is said (`Diverged`)
@@ -38,7 +36,6 @@ class Ballot:
     worker: str  # who
     digest: int  # of what is compared; 0: not told yet
     vouched: bool = True  # it was compared equal, or has its state from nobody, since it last received one
-    before: int = 0  # the digest that it had before its bits changed under it; 0: they did not, as far as it knows
     sketch: int = 0  # a byte each from eight places of what is compared; 0: not told
 
 
@@ -51,7 +48,7 @@ class Wrong:
     digest: int  # its digest
     right: int  # the digest that the others have
     # how that is known: the `majority` has another, and so nearly everywhere that it is the `script`'s doing; or its
-    # `own` bits changed under it.
+    # `own` copy of a result changed while it was stored.
     by: Literal["majority", "own", "script"]
 
     def words(self, step: int) -> str:
@@ -69,43 +66,36 @@ class Verdict:
     right: int = 0  # the right digest, 0 if nobody told one or some must be asked first
     wrong: tuple[Wrong, ...] = ()  # members that have another
     ask: tuple[str, ...] = ()  # members that must tell theirs before it can be decided; then nothing else is said
-    void: bool = False  # doubts mean nothing in this run
 
 
 def weigh(what: What, where: str, ballots: Sequence[Ballot]) -> Verdict:
     """Decide which digest is right; `where`, in words, is for the error.
 
-    Raises `Diverged` if digests differ, or the only one there is was doubted, and no majority tells which is right.
+    Raises `Diverged` if digests differ and no majority tells which is right.
     """
     told = {b.digest for b in ballots if b.digest}
-    doubters = [b for b in ballots if b.before]
-    if len(told) <= 1 and not doubters:
+    if len(told) <= 1:
         return Verdict(right=next(iter(told), 0))
     silent = tuple(b.worker for b in ballots if not b.digest)
-    if doubters and silent:
-        return Verdict(ask=silent)
-    void = 1 < len(doubters) > len(ballots) / 2 and len({b.digest for b in doubters}) == 1
-    counts = _count(ballots, void=void)
-    right, count = max(counts.items(), key=lambda item: item[1], default=(0, 0))
-    if 2 * count <= sum(counts.values()) + len(silent) or right not in told:
+    counts = collections.Counter(b.digest for b in ballots if b.digest and b.vouched)
+    for digest in told:  # All unverified copies of one state count as a single vote.
+        counts[digest] = counts[digest] or 1
+    right, count = max(counts.items(), key=lambda item: item[1])
+    if 2 * count <= sum(counts.values()) + len(silent):
         if silent:
             return Verdict(ask=silent)
-        before = {b.worker: f", before {b.before:016x}" if b.before else "" for b in ballots}
-        said = ", ".join(f"{b.worker} {b.digest:016x}{before[b.worker]}" for b in ballots if b.digest)
+        said = ", ".join(f"{b.worker} {b.digest:016x}" for b in ballots if b.digest)
         raise Diverged(
-            f"the workers hold different {_PLURAL[what]} {where} and no majority says which is right ({said})"
-            if len(told) > 1
-            else f"the {_PLURAL[what]} {where} changed under a worker, and no majority has others of its own ({said})",
+            f"the workers hold different {_PLURAL[what]} {where} and no majority says which is right ({said})",
             hint="none of it was committed: the run goes back to its last checkpoint",
         )
     return Verdict(
         right=right,
         wrong=tuple(
-            Wrong(b.worker, what, b.digest, right, "own" if b.before and not void else _whose(b, right, ballots))
+            Wrong(b.worker, what, b.digest, right, _whose(b, right, ballots))
             for b in ballots
             if b.digest not in (0, right)
         ),
-        void=void,
     )
 
 
@@ -127,12 +117,3 @@ def minority(what: What, where: str, ballots: Sequence[Ballot]) -> tuple[Wrong, 
 _MOST_PLACES = 5
 _PLURAL: dict[What, str] = {"result": "results", "weights": "weights", "state": "states"}
 _OTHER: dict[What, str] = {"result": "another result", "weights": "other weights", "state": "another state"}
-
-
-def _count(ballots: Sequence[Ballot], *, void: bool) -> dict[int, int]:
-    """How many independent witnesses each digest has."""
-    said = [(b.digest if void else b.before or b.digest, b.vouched) for b in ballots if b.digest]
-    counts = collections.Counter(digest for digest, vouched in said if vouched)
-    for digest, _ in said:  # those that repeat what a peer had
-        counts[digest] = counts[digest] or 1
-    return dict(counts)

@@ -19,7 +19,6 @@ from .tasks import (
     Done,
     Leave,
     Load,
-    Rehearse,
     Restore,
     Result,
     Verify,
@@ -80,8 +79,7 @@ def _with_state(shared: Exchange, step: int) -> Work | None:
         return _in_step(shared)
     agreed = ready.of.settled.weights
     if shared.weights.compare(step, agreed):
-        rehearses = shared.weights.verify and shared.rehearsal.wanted(ready.of)
-        return Rehearse(step, shared.rehearsal.slot) if rehearses else Apply(step, ready)
+        return Apply(step, ready)
     why = f"diverged: step {step} was computed with weights {agreed:016x}, here they are {shared.weights.digest:016x}"
     if _compared(shared, ready):
         shared.stray(why, Wrong(shared.worker, "weights", shared.weights.digest, agreed, "majority"))

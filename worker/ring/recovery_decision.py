@@ -44,9 +44,7 @@ class Entry:
     weights: int = 0  # digest of the weights that it has for step `held + 1`, 0 if it has not taken one
     sketch: int = 0  # of the same
     state: int = 0  # digest of its whole state after the last step of the run, 0 before
-    # vouched, before: what its digests are worth (see vote.Ballot).
-    vouched: bool = True
-    before: int = 0
+    vouched: bool = True  # See `majority_vote.Ballot`.
     # workers whose scripts have ended the run with the state after `held`, as it was agreed; () if not.
     ended_by: tuple[str, ...] = ()
 
@@ -73,8 +71,6 @@ class Decision:
     # members that must take a digest of their weights before anything can be decided; then the roll is called again, as
     # with a leader.
     ask: tuple[str, ...] = ()
-    # that weights change while a step is computed is the script's doing: it says nothing about who is wrong.
-    void: bool = False
 
 
 def decide(entries: Sequence[Entry], slots: int, generation: int) -> Decision:
@@ -87,7 +83,7 @@ def decide(entries: Sequence[Entry], slots: int, generation: int) -> Decision:
         return _cold(entries)
     furthest = max(e.held for e in current)
     holders = [e for e in current if e.held == furthest]
-    diverged, ask, void = _diverged(holders)
+    diverged, ask = _diverged(holders)
     if ask:
         said = f"the weights for step {furthest + 1} differ: {', '.join(ask)} must say which it has"
         return Decision(furthest + 1, said, furthest, ask=ask)
@@ -135,12 +131,11 @@ def decide(entries: Sequence[Entry], slots: int, generation: int) -> Decision:
         current=frozenset(e.worker for e in current),
         diverged=diverged,
         words=words,
-        void=void,
     )
 
 
-def _diverged(holders: Sequence[Entry]) -> tuple[tuple[Wrong, ...], tuple[str, ...], bool]:
-    """Holders of the furthest result that have other bits than the right ones; whom to ask first; if doubts are void.
+def _diverged(holders: Sequence[Entry]) -> tuple[tuple[Wrong, ...], tuple[str, ...]]:
+    """Holders of the furthest result that have other bits than the right ones; whom to ask first.
 
     Results come first: who has another one has other weights for that reason alone.
     """
@@ -150,16 +145,16 @@ def _diverged(holders: Sequence[Entry]) -> tuple[tuple[Wrong, ...], tuple[str, .
     )
     wrong = {w.worker for w in results.wrong}
     rest = [e for e in holders if e.worker not in wrong]
-    ballots = [majority_vote.Ballot(e.worker, e.weights, e.vouched, e.before, e.sketch) for e in rest]
+    ballots = [majority_vote.Ballot(e.worker, e.weights, e.vouched, e.sketch) for e in rest]
     weights = majority_vote.weigh("weights", f"in step {furthest + 1}", ballots)
     if weights.ask:
-        return (), weights.ask, False
+        return (), weights.ask
     found = (*results.wrong, *weights.wrong)
     wrong = {w.worker for w in found}
     states = [majority_vote.Ballot(e.worker, e.state, e.vouched) for e in rest if e.worker not in wrong and e.state]
     # after the last step there is nothing to mend it with if no majority tells who is right: the weights are
     weigh = majority_vote.minority if all(e.finished for e in holders) else _weigh
-    return (*found, *weigh("state", f"in step {furthest + 1}", states)), (), weights.void
+    return (*found, *weigh("state", f"in step {furthest + 1}", states)), ()
 
 
 def _weigh(what: majority_vote.What, where: str, ballots: Sequence[majority_vote.Ballot]) -> tuple[Wrong, ...]:

@@ -112,7 +112,6 @@ class Caller:
                 sketch=shared.weights.sketch if shared.weights.of(shared.step) else 0,
                 state=shared.weights.state if shared.weights.of(shared.step) else 0,
                 vouched=shared.weights.vouched,
-                before=shared.weights.before,
                 ended_by=tuple(sorted(shared.ended_by)),
             )
 
@@ -163,7 +162,7 @@ class Caller:
         with shared.cv:
             if me in decision.current:
                 shared.current = shared.whole = True
-                shared.heard(void=decision.void, witnesses=len(decision.current))
+                shared.heard()
                 # who waits for the furthest result keeps what it has computed of that step: its holder may die too
                 if me not in decision.lacking:
                     shared.adopt(decision.step, decision.owners)

@@ -103,7 +103,7 @@ class Engine:
             learner=self._learner,
             commit=lambda result: self._commit(result, publish=False),
         )
-        self.voice = Voice(shared, self.neighbours, self.ledger, parting=self.parting, feeder=self.feeder)
+        self.voice = Voice(shared, self.ledger, parting=self.parting, feeder=self.feeder)
         self._auditor = Auditor(shared, chance)
         self.standing = Standing(shared, Candidate(shared, anew=self._anew, fed=self._fed), register)
         shared.on_stray = self._stray

@@ -51,13 +51,6 @@ class Copy(msgspec.Struct, frozen=True):
     step: int
 
 
-class Rehearse(msgspec.Struct, frozen=True):
-    """Work: compute this slot of a step whose result is here, to see if it comes to the same bits."""
-
-    step: int
-    slot: int
-
-
 class Audit(msgspec.Struct, frozen=True):
     """Work: compute this slot of the step in flight, to be compared with what another worker gets."""
 
@@ -85,7 +78,7 @@ class Done(msgspec.Struct, frozen=True):
     """Work: none is left; everybody has the last result."""
 
 
-Work = Compute | Apply | Begin | Load | Restore | Copy | Rehearse | Audit | Verify | Leave | ComeBack | Done
+Work = Compute | Apply | Begin | Load | Restore | Copy | Audit | Verify | Leave | ComeBack | Done
 
 
 @dataclasses.dataclass(slots=True)

@@ -28,7 +28,6 @@ from .copy_requests import Copies, StateCopy
 from .event_sink import Outlet
 from .gradient_in_progress import Early
 from .majority_vote import Wrong
-from .newcomer_self_check import Outcome, Rehearsal
 from .offline_schedule import OfflineSchedule
 from .save_before_leave import LastSave
 from .shared_state import SharedState
@@ -85,7 +84,6 @@ class Exchange(SharedState):
         self.results: dict[int, Result] = {}
         self.notes: dict[int, SlotNote] = {}
         self.weights = Held(verify=context.verify_weights)
-        self.rehearsal = Rehearsal()  # whether this worker, if it is new, computes the bits that the others do
         self.auditing = Auditing(self)  # slots that are computed by two workers, to compare
         self.early = Early(self)
         self.on_stray: Callable[[int, Wrong], None] = lambda _step, _wrong: None
@@ -106,17 +104,12 @@ class Exchange(SharedState):
             if not (self.reducing and step == self.step and self.own_slots() and not self.computed):
                 self.cv.notify_all()
 
-    def verified(self, step: int, digest: int, *, before: int = 0, state: int = 0, sketch: int = 0) -> None:
+    def verified(self, step: int, digest: int, *, state: int = 0, sketch: int = 0) -> None:
         """The digest that was asked for by `Verify`; `state`: after the last step, that of all that is tracked."""
         with self.cv:
             if step == self.main_step and not self.learning:
-                self.weights.take(step, digest, before=before, state=state, sketch=sketch)
+                self.weights.take(step, digest, state=state, sketch=sketch)
             self.cv.notify_all()
-
-    def proof_slot(self, step: int) -> int:
-        """The slot of this step whose gradient is proved, -1 for none."""
-        proving = self.rehearsal.proving and self.weights.verify and step == self.step and not self.auditing.chance
-        return step % self.used(step) if proving else -1
 
     def looks_at(self, step: int, slot: int) -> bool:
         """True if what this slot gives is to be told, for the audit of `step`."""
@@ -129,11 +122,6 @@ class Exchange(SharedState):
             if not self.learning:
                 self.auditing.note(step, one)
             self.cv.notify_all()
-
-    def rehearsed(self, digest: int) -> Outcome:
-        """The slot that was asked for by `Rehearse` has a gradient with this digest."""
-        with self.cv:
-            return self.rehearsal.compare(digest)
 
     def stray(self, why: str, wrong: Wrong) -> None:
         """This worker's state is not the run's: it must learn anew, and the ring be linked anew for that."""
@@ -250,11 +238,9 @@ class Exchange(SharedState):
             self.auditing.contested = slot
             self.cv.notify_all()
 
-    def heard(self, *, void: bool, witnesses: int) -> None:
-        """The roll call has looked at our digest and our doubts; who goes on takes a fresh one for the next look."""
+    def heard(self) -> None:
+        """Discard the weight digest that the recovery handshake has used, so that a new one is taken."""
         with self.cv:
-            self.weights.void = self.weights.void or void
-            self.weights.witnesses = witnesses
             self.weights.touch()
             self.cv.notify_all()
 
@@ -273,7 +259,6 @@ class Exchange(SharedState):
             self.step = result.of.step + 1
             self.chain = result.of.chain
             self.owners = result.of.settled.owners
-            self.rehearsal.proving = result.of.settled.rehearse
             self.auditing.follow(result.of)
             self.orphans.clear()
             self._drop_computed()
@@ -300,7 +285,6 @@ class Exchange(SharedState):
             self.current = self.whole = False
             self.learning = True
             self.weights.replace()
-            self.rehearsal.begin()
             self.auditing.forget()
             self.learns_from = step
             self.load = self.received = None

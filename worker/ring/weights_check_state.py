@@ -20,12 +20,8 @@ class Held:
     digest: int = 0  # of parameters and buffers
     sketch: int = 0  # of the trained parameters, see `WeightsDigest.sketch`
     state: int = 0  # of the optimizers' tensors, in a step before which a checkpoint is taken, and after the last one
-    # the digest before they changed while the step was computed, though torch knows of no change; else 0.
-    before: int = 0
-    void: bool = False  # in this run that is the script's doing
     vouched: bool = True  # they were compared equal since this worker last received a state, or it never received one
     asked: bool = False  # the ring waits for a digest: it comes before the next slot
-    witnesses: int = 1  # members that have the run's state, as of the last roll call
     stray: Wrong | None = None  # in what this worker is known to be wrong, None if it is not
     why: str = ""  # the same in words
     spoilt: bool = False  # they are known to have been wrong, and no state was received since
@@ -35,14 +31,13 @@ class Held:
         """The digest of this step's weights, 0 if it was not taken."""
         return self.digest if step == self.step else 0
 
-    def take(self, step: int, digest: int, *, before: int = 0, state: int = 0, sketch: int = 0) -> None:
+    def take(self, step: int, digest: int, *, state: int = 0, sketch: int = 0) -> None:
         """A digest was taken."""
-        self.step, self.digest, self.before, self.state = step, digest, 0 if self.void else before, state
-        self.sketch = sketch
+        self.step, self.digest, self.state, self.sketch = step, digest, state, sketch
 
     def touch(self) -> None:
         """A slot is being computed: the digest is taken (again) after it."""
-        self.step, self.digest, self.before, self.state = -1, 0, 0, 0
+        self.step, self.digest, self.state = -1, 0, 0
 
     def replace(self) -> None:
         """Other weights are coming, from a peer: nobody has compared them yet."""

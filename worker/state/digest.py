@@ -1,11 +1,5 @@
 """A digest of the weights that a step is computed with, taken every step; equal bits have equal digests.
 
-    weights = WeightsDigest(tracked.parameters(), committed)
-    watch = Watch(weights)
-    watch.begin(step, witnesses)        # before the first slot of a step; large states: on a thread, beside forward
-    digest = weights.take()             # after the last slot
-    before = watch.changed(step, digest)  # not 0: our own weights changed under us, and no script did it
-
 What is digested: every parameter of the tracked modules, and their buffers as they were before the step (forward has
 changed the live ones). Tensors are read where they lie, in a fixed order, without a copy and without the GIL; on a GPU
 they are copied to the host first.
@@ -13,9 +7,6 @@ they are copied to the host first.
 
 from __future__ import annotations
 
-import queue
-import threading
-import time
 from collections.abc import Callable, Sequence
 
 import torch
@@ -35,12 +26,6 @@ _AS_THEY_ARE = frozenset({torch.float32, torch.int64, torch.bool})
 SPOTS = 8
 _SPOT = 64
 """Bytes that are looked at in each."""
-MAJORITY = 3
-"""So many members that have the state tell who is wrong by their number: then nobody need watch itself."""
-SHARE = 0.005
-"""Part of a step's time that watching oneself may take; where a digest takes longer, not every step is watched."""
-BESIDE = 32 << 20
-"""Bytes of weights from which on the first digest of a step runs on a thread; below, the hand-over costs more."""
 
 
 class WeightsDigest:
@@ -48,9 +33,6 @@ class WeightsDigest:
 
     Args:
         look: returns (parameters, names) if they are others now than they were, else None.
-
-    Attributes:
-        nbytes: bytes that are read each time.
     """
 
     def __init__(
@@ -74,12 +56,11 @@ class WeightsDigest:
         self.parameters = [parameter for _, parameter in parameters]
         self._names = [*(name for name, _ in parameters), *names]
         self._known: list[_Known] = [(parameter, 0, memoryview(b"")) for parameter in self.parameters]
-        self.nbytes = sum(t.numel() * t.element_size() for t in (*self.parameters, *self._buffers()))
 
     def take(self) -> int:
         """Return the digest of the present values, never 0. Main thread, or while nothing changes them."""
         hasher = xxhash.xxh3_64()
-        known = self._known  # `renew` may put another list there, on the main thread
+        known = self._known
         for number, (parameter, at, raw) in enumerate(known):
             if at != parameter.data_ptr() or not at:
                 raw = _view(known, number, parameter)  # noqa: PLW2901
@@ -162,98 +143,6 @@ class OptimizerDigest:
             if entry.path.startswith(self._prefixes):
                 hasher.update(memory[entry.offset : entry.offset + entry.size])
         return hasher.intdigest() or 1
-
-
-class Watch:
-    """Sees whether the weights change while a step is computed with them.
-
-    Only an optimizer's step, or a load, may change them. A script may do it too, in forward, in place or by giving a
-    parameter other memory: torch counts that, and then nothing is said. A changed bit that torch does not
-    know of is a fault of the memory.
-    """
-
-    def __init__(self, weights: WeightsDigest, *, clock: Callable[[], float] = time.perf_counter) -> None:
-        self._weights = weights
-        self._clock = clock
-        self._took = 0.0
-        self._began = clock()
-        self._left_out = 0
-        self._seen = self._step = -1
-        self._before = 0
-        self._changes: list[tuple[int, int]] = []
-        self._asked: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._taken: queue.SimpleQueue[int] = queue.SimpleQueue()
-        self._waiting = False
-        self._thread: threading.Thread | None = None
-
-    def begin(self, step: int, witnesses: int = 1) -> None:
-        """Before the first slot of a step; a second call in the same step does nothing.
-
-        Args:
-            witnesses: members of the ring that have the run's state, with this one.
-        """
-        if step == self._seen:
-            return
-        self._seen = step
-        self._settle()
-        self._weights.renew()
-        if not self._is_due(witnesses):
-            return
-        self._step = step
-        self._changes = self._counted()
-        if self._weights.nbytes < BESIDE:
-            self._before = self._take()
-            return
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="weights-digest", daemon=True)
-            self._thread.start()
-        self._waiting = True
-        self._asked.put(None)
-
-    def changed(self, step: int, digest: int) -> int:
-        """Return the digest that the weights had when the step began, if it was another and torch knows of no change.
-
-        0 if it was the same, if a script changed them, or if that is not known.
-        """
-        if step != self._step:
-            return 0
-        self._settle()
-        return self._before if digest != self._before and self._changes == self._counted() else 0
-
-    def forget(self) -> None:
-        """The weights were loaded anew: what was seen of them before does not count."""
-        self._settle()
-        self._seen = self._step = -1
-
-    def _is_due(self, witnesses: int) -> bool:
-        if witnesses >= MAJORITY:
-            return False
-        now = self._clock()
-        step_seconds, self._began = now - self._began, now
-        if self._left_out + 1 < self._took / max(SHARE * step_seconds, 1e-9):
-            self._left_out += 1
-            return False
-        self._left_out = 0
-        return True
-
-    def _take(self) -> int:
-        began = self._clock()
-        digest = self._weights.take()
-        self._took = self._clock() - began
-        return digest
-
-    def _settle(self) -> None:
-        if self._waiting:
-            self._before, self._waiting = self._taken.get(), False
-
-    def _counted(self) -> list[tuple[int, int]]:
-        # autograd's own count of changes in place, and whether a parameter got other memory
-        return [(p._version, p.data_ptr()) for p in self._weights.parameters]  # noqa: SLF001
-
-    def _run(self) -> None:
-        while True:
-            self._asked.get()
-            self._taken.put(self._take())
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:

@@ -113,7 +113,7 @@ class Tracked:
         # why nobody could go on from this state, though all of it can travel; empty if there is nothing
         self.obstacle = ""
         self.built = Built({}, {})  # what the script had made when its steps began
-        self._merges: list[tuple[str, Merge]] = []
+        self._merges: list[tuple[str, Merge | None]] = []
         self._walked: list[torch.nn.Module] = []
         self._seen: list[int] = []
         self._kept: list[object] = []
@@ -146,9 +146,9 @@ class Tracked:
 
     def merge(self, name: str, how: str | Merge) -> None:
         """Say how the values of buffers become one; `name` may be a pattern as in file names."""
-        if isinstance(how, str) and how not in MERGES:
+        if isinstance(how, str) and how not in (*MERGES, "mean"):
             raise UsageError(
-                f"there is no way {how!r} to merge {name}", hint=f"one of {', '.join(MERGES)}, or a function"
+                f"there is no way {how!r} to merge {name}", hint=f"one of mean, {', '.join(MERGES)}, or a function"
             )
         names = [place.name for place in self.places() if place.kind != "parameter"]
         if not fnmatch.filter(names, name):
@@ -157,10 +157,14 @@ class Tracked:
                 f"no tracked module has a buffer {name}",
                 hint=f"do you mean {close[0]}?" if close else "call ring.track(model=model) first",
             )
-        self._merges.append((name, MERGES[how] if isinstance(how, str) else how))
+        self._merges.append((name, MERGES.get(how) if isinstance(how, str) else how))
+
+    def declares(self, name: str) -> bool:
+        """Return whether the script has called `merge` for a buffer."""
+        return any(fnmatch.fnmatchcase(name, pattern) for pattern, _ in self._merges)
 
     def merge_of(self, name: str) -> Merge | None:
-        """How the values of a buffer become one, None if nobody has said it."""
+        """Return the function that combines the values of a buffer, or None if they are averaged."""
         said = next((merge for pattern, merge in reversed(self._merges) if fnmatch.fnmatchcase(name, pattern)), None)
         if said is not None:
             return said

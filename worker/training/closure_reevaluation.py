@@ -42,7 +42,7 @@ def further_pass(step: Step, shared: Exchange, batches: Batches, flat: Flat, slo
     try:
         for slot in range(batches.course.used(number)):
             shared.enter("evaluate")
-            batch = slots.rehearse(step, number, slot)
+            batch = slots.begin_redundant(step, number, slot)
             if not slots.empty:
                 yield batch
             samples = slots.samples

@@ -24,7 +24,7 @@ from reknit.worker.ring.tasks import Result
 from reknit.worker.ring.thread_exchange import Exchange
 from reknit.worker.state import serialization
 from reknit.worker.state.difference import differences
-from reknit.worker.state.digest import OptimizerDigest, Watch, WeightsDigest
+from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.serializability_check import Inspection
 from reknit.worker.state.tracked import Tracked
 
@@ -82,7 +82,6 @@ class Replica:
         self._weights = WeightsDigest((), (), lambda: [tensor for _, tensor in flat.buffers.committed], self._members)
         self._weights.renew()
         self._optimizers = OptimizerDigest(tracked)
-        self.watch = Watch(self._weights)  # notices weights that change while a step is computed with them
         digests = (self._weights, self._optimizers) if shared.context.verify_weights else None
         # copies it, for checkpoints and learners
         self.saving = Saving(shared, tracked, digests, script, lambda: ledger().export())
@@ -255,7 +254,6 @@ class Replica:
         except StateError as error:
             self._refuse(f"the run's state before step {copy.step} does not fit this worker's: {error}", error)
         self._flat.commit_buffers()
-        self.watch.forget()
         self.saving.forget()
         ledger.take_over(copy.ledger)
         self._learned_at = time.monotonic()
@@ -267,7 +265,6 @@ class Replica:
         self.saving.wait()
         serialization.load(self._tracked, Layout.decode(copy.layout), copy.memory)
         self._flat.commit_buffers()
-        self.watch.forget()
 
     def _blame_script(self, step: int, layout: Layout, changing: str) -> None:
         """Say what differs besides the weights; once may be an accident of the script's, twice it would go on so."""
@@ -314,7 +311,6 @@ class Replica:
         self._shared.verified(
             step,
             digest,
-            before=self.watch.changed(step, digest),
             state=self._state_digest() if wanted else 0,
             sketch=self._weights.sketch(),
         )

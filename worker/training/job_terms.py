@@ -13,8 +13,8 @@ from reknit.worker.process import packages_to_preload
 from reknit.worker.ring.thread_exchange import Exchange
 from reknit.worker.state.tracked import Tracked
 
+from . import numeric_contract
 from .evaluation.evaluation import untouched
-from .numerics import kernel_digest, numeric_contract
 
 
 class Registration:
@@ -26,7 +26,6 @@ class Registration:
         context = shared.context
         self._rounds = rounds
         self._shared, self._tracked, self._batches, self._bus = shared, tracked, batches, bus
-        self._canary = kernel_digest.sing() if bus is not None else ""
         self._code = packages_to_preload.keep_with_script(context.sources) if context.sources else {}
         self._content = Content()
         if bus is not None and context.verify_weights:
@@ -34,10 +33,6 @@ class Registration:
                 self._content = batches.content(
                     dataset_fingerprint.AGAIN if context.attempt else dataset_fingerprint.SECONDS
                 )
-
-    def still_true(self) -> bool:
-        """False if this machine computes other bits now than when the worker registered."""
-        return not self._canary or kernel_digest.sing() == self._canary
 
     def send(self, held: int, address: str) -> None:
         """Register; `held`: the last step whose result this worker has, `address`: where peers reach it."""
@@ -48,7 +43,6 @@ class Registration:
             accumulate=self._rounds,
             parameters=self._tracked.signature(),
             numerics=numeric_contract.contract(p for _, p in self._tracked.parameters()),
-            canary=self._canary,
             verify=context.verify_weights,
             transport=context.transport,
             content=self._content,

@@ -1,8 +1,7 @@
 """One slot after the other on the main thread: handed to the script, its gradient collected and handed in.
 
 batch = slots.begin(step, number, slot)    … the script computes …    slots.end(step, number, slot)
-batch = slots.rehearse(step, number, slot)    … the same …    slots.end_rehearsal(step, number)
-batch = slots.rehearse(step, number, slot)    … the same …    slots.end_audit(step, number, slot)
+batch = slots.begin_redundant(step, number, slot)    … the same …    slots.end_audit(step, number, slot)
 """
 
 from __future__ import annotations
@@ -11,19 +10,16 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from reknit.events import JobInexact
-from reknit.runtime.errors import RefusedByJob, UnsupportedInRingMode
+from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import buffer_schema
 from reknit.worker.collective.means import Sums
 from reknit.worker.collective.pieces import Shape
-from reknit.worker.collective.redundant_computation import Try
+from reknit.worker.collective.redundant_computation import Try, gradient_digest
 from reknit.worker.collective.step_agreement import SlotNote
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches
-from reknit.worker.ring.newcomer_self_check import gradient_digest
 from reknit.worker.ring.thread_exchange import Exchange
-from reknit.worker.state.digest import Watch
 
 from .flip_bit import Chaos
 from .gradient.backward_hooks import Arrivals
@@ -35,11 +31,6 @@ from .step_api import Step
 
 _LARGE = 8 << 20
 """Bytes of a slot that is reduced while the weights are digested; with fewer, two threads only fight for the GIL."""
-_SCRIPT = (
-    "Its machine is all right: the script keeps something that steers the training and is not tracked, so a worker "
-    "that comes later does not have it{}. Give it to ring.track, or compute it from step.index"
-)
-_MACHINE = "This machine does not compute what it did when the worker registered: test its processor and memory"
 
 
 class Slots:
@@ -56,27 +47,22 @@ class Slots:
         flat: Flat,
         *,
         arrivals: Arrivals,
-        watch: Watch,
         chaos: Chaos,
         accumulation: Accumulation,
         shapes: Callable[[Shape], Shape],  # gives the shape of buffers for another one of the flat buffer
-        sound: Callable[[], bool],  # see `Registration.still_true`
     ) -> None:
         self.step = -1
         self.slot = -1
         self.samples: tuple[int, ...] = ()
-        self.differs = ""  # how this worker, which has come later, is known to compute other bits; empty if it is not
         self._batches = batches
         self._micro_batch = batches.course.micro_batch
         self._shared = shared
         self._flat = flat
         self._arrivals = arrivals
-        self._watch = watch
         self._chaos = chaos
         self._accumulation = accumulation
         self._shapes = shapes
         self._shape = flat.shape
-        self._sound = sound
         self._batch = 0
         self._digested = False
 
@@ -88,8 +74,6 @@ class Slots:
     def begin(self, step: Step, number: int, slot: int, *, again: bool = False) -> Any:
         """A slot of ours is computed now, or `again`; returns its micro-batch."""
         self._flat.begin_slot()
-        if self._shared.weights.verify:
-            self._watch.begin(number, self._shared.weights.witnesses)
         self._chaos.at(number)
         batch = self._hand_out(step, number, slot, digested=again)
         self._follow(number)
@@ -123,14 +107,13 @@ class Slots:
         buffer = self._shared.pool.take(self._shared.own_shape) if begun is None else begun
         self._collect(buffer, slot, said, copied)
         bad = self.samples if said.loss is not None and not math.isfinite(said.loss) else ()
-        proof = gradient_digest(self._flat.shape, buffer) if slot == self._shared.proof_slot(number) else 0
         if caught or (self._digested and self._shared.looks_at(number, slot)):
             self._compare(number, slot, gradient_digest(self._flat.shape, buffer), caught)
         digest = gradient_digest(self._flat.shape, buffer) if told else 0
         metrics = {**said.metrics, **self._measured(buffer, said)} if self._accumulation.measures else said.metrics
         ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
         goes_on = not ends and self._accumulation.goes_on(number)
-        says = metrics, bad, proof, self._batches.note(number, slot), goes_on
+        says = metrics, bad, self._batches.note(number, slot), goes_on
         self._shared.put(
             number, slot, buffer, SlotNote(slot, *says) if any(says) else None, wake=buffer.nbytes > _LARGE
         )
@@ -182,7 +165,7 @@ class Slots:
                 "micro-batches of a step",
             )
 
-    def rehearse(self, step: Step, number: int, slot: int) -> Any:
+    def begin_redundant(self, step: Step, number: int, slot: int) -> Any:
         """A slot that another worker has, or had, is computed to compare; returns its micro-batch."""
         self._flat.begin_slot()
         return self._hand_out(step, number, slot)
@@ -191,33 +174,6 @@ class Slots:
         """The script did not go on with the slot: it gets it again if it comes back to the loop."""
         self._arrivals.give_up()
         self._shared.give_up(slot)
-
-    def end_rehearsal(self, step: Step, number: int) -> None:
-        """The script is done with a slot that another worker had; nothing of it is used.
-
-        Raises:
-            RefusedByJob: this worker computes other bits than the job's.
-        """
-        digest = self.end_apart(step, number, self.slot)
-        there = self._shared.results[number].shape
-        if self._shape.holds != there.holds:
-            self._tell_rehearsal(buffer_schema.difference(self._shape.holds, there.holds), refused=True)
-        outcome = self._shared.rehearsed(digest)
-        if outcome == "unsteady":
-            self._tell_rehearsal(self._shared.rehearsal.words(number, outcome), refused=False)
-        elif outcome == "other":
-            self.differs = self._shared.rehearsal.words(number, outcome)
-
-    def refuse(self, changing: str) -> None:
-        """The script has gone through a step since it was found that this worker computes other bits: say why.
-
-        Args:
-            changing: what the script keeps that changes from step to step and is not tracked, in words.
-        """
-        if self.differs:
-            sound = self._sound()
-            names = f" (what changes from step to step: {changing})" if changing else ""
-            self._tell_rehearsal(f"{self.differs}. {_SCRIPT.format(names) if sound else _MACHINE}", refused=True)
 
     def end_audit(self, step: Step, number: int, slot: int) -> None:
         """The script is done with a slot of the step in flight that was computed to compare; nothing of it is used."""
@@ -234,7 +190,7 @@ class Slots:
         return digest
 
     def collect(self, step: Step, number: int, slot: int, take: Callable[[Shape], Buffer]) -> tuple[Buffer, Said]:
-        """Write what the script has computed since `rehearse` into a buffer, and return what it has said of it."""
+        """Write what the script has computed since `begin_redundant` into a buffer, and return what it has said of it."""
         said = step.end_slot()
         self._flat.check_unchanged()
         self._look(number)
@@ -274,16 +230,5 @@ class Slots:
         asks = bool(caught) and caught not in shared.auditing.shared_errors
         if asks:
             shared.auditing.caught = caught
-        sound = shared.auditing.contested < 0 or self._sound()
         new = shared.auditing.new
-        shared.audited(number, Try(slot, shared.worker, self._batch, gradient, sound, left_out=asks, new=new))
-
-    def _tell_rehearsal(self, what: str, *, refused: bool) -> None:
-        shared, context = self._shared, self._shared.context
-        if refused:
-            why = f"this worker computes other bits than the job's: {what}"
-            shared.tell_refused(why)
-            raise RefusedByJob(why)
-        shared.outlet.post(
-            JobInexact(run=context.run, worker="", incarnation=shared.incarnation, node=context.node, difference=what)
-        )
+        shared.audited(number, Try(slot, shared.worker, self._batch, gradient, left_out=asks, new=new))

@@ -77,13 +77,14 @@ class Ring:
     def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
         """Say how the values that a step's micro-batches leave in a buffer become one; before `steps`.
 
-        Each micro-batch starts from the buffer as it was before the step. By default a buffer becomes the mean over
-        them, or where they write by place, what was written; see docs/script.md, «State».
+        Each micro-batch starts from the buffer as it was before the step. A buffer of a custom module that has
+        several elements and changes in the forward pass must be declared; see "Buffers" in docs/script.md.
 
         Args:
             name: of the buffer, with the name that its module is tracked by: `model.bank.seen`; or a pattern, `*.seen`.
-            how: `sum` (of what was added), `min`, `max`, `first`, `last`, or a function that gets the value before the
-                step and the list of the micro-batches' values, in their order, and returns the new value.
+            how: `mean` (for each element, over the micro-batches that wrote it), `sum` (of what was added), `min`,
+                `max`, `first`, `last`, or a function that receives the value before the step and the list of the
+                micro-batches' values, in their order, and returns the new value.
 
         Raises:
             UsageError: there is no such buffer or way, or `steps` was called already.

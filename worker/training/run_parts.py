@@ -15,7 +15,6 @@ from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import keep_best
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointRestored, Member, WorkerLeaving, WorldChanged, heartbeats
-from reknit.runtime import log
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import Course
 from reknit.worker.collective.choice import Choice
@@ -39,7 +38,6 @@ from .flip_bit import Chaos
 from .gradient.backward_hooks import Arrivals
 from .gradient.flat_buffer import Flat, summary
 from .gradient.multi_round_steps import Accumulation
-from .gradient.overlap_trial import Overlap
 from .job_event_listener import AREAS, Hearing
 from .job_terms import Registration
 from .loop_check import LoopCheck
@@ -51,8 +49,6 @@ from .script.transfer_untracked_variables import OwnVariables
 from .script.value_snapshot import place
 from .step_api import Step
 from .stream_position_state import with_position
-
-_log = log.get("overlap")
 
 
 def say(text: str) -> None:
@@ -110,12 +106,8 @@ class Parts:
         self._alarm = Alarm(self.shared)
         self._orders = Orders(self.shared, batches)
         self._registration = Registration(self.shared, tracked, batches, bus, self.accumulation.terms)
-        self._arrivals = Arrivals(
-            self._flat,
-            self.shared,
-            Overlap(context.overlap if bus and transport.name == "tcp" else "off"),
-            say if context.overlap == "on" else _log.debug,  # who did not ask for it need not read of it
-        )
+        overlap = context.overlap and bus is not None and transport.name == "tcp"
+        self._arrivals = Arrivals(self._flat, self.shared, say, enabled=overlap)
         self._chaos = Chaos(context.worker, tracked, allowed=context.chaos)
         self.own = OwnVariables(
             {"dataset": batches.dataset, "collate": batches.collate, **tracked.submodules()},
@@ -139,11 +131,9 @@ class Parts:
             batches,
             self._flat,
             arrivals=self._arrivals,
-            watch=self.replica.watch,
             chaos=self._chaos,
             accumulation=self.accumulation,
             shapes=transport.fitting,
-            sound=self._registration.still_true,
         )
         self.timeline = Timeline(
             outlet.step, [x for x in tracked.others.values() if isinstance(x, torch.optim.Optimizer)]

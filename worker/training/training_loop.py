@@ -29,7 +29,6 @@ from reknit.worker.ring.tasks import (
     Done,
     Leave,
     Load,
-    Rehearse,
     Restore,
     Result,
     Verify,
@@ -69,9 +68,8 @@ class Run(Parts):
         looks = 2
         while slots.step < shared.total:
             sigterm.keep()
-            if looks or slots.differs or shared.weights.otherwise:
+            if looks or shared.weights.otherwise:
                 self.own.look(sys._getframe().f_back)  # noqa: SLF001
-                self._refuse_if_it_differs()
             if looks == 1 and (stuck := self.own.stuck()):
                 self._say_once(
                     f"{stuck} changes with each step and is not tracked: workers that come later, and resumed "
@@ -95,7 +93,6 @@ class Run(Parts):
             step.check_finished()
             self.check.left(step.index)
             slots.step = step.index + 1
-        self._refuse_if_it_differs()
         self.current = None
         self.ending.after_last_step()
 
@@ -103,11 +100,6 @@ class Run(Parts):
         """Seed for the step that begins, and have its epoch's order drawn if that is not known."""
         self.batches.begin(self.slots.step - self.accumulation.done)
         self._orders.begin(self.slots.step, self._engine.ledger)
-
-    def _refuse_if_it_differs(self) -> None:
-        """This worker is known to compute other bits, and its script has gone through a step since; raises if so."""
-        if self.slots.differs:
-            self.slots.refuse(self.own.changing())
 
     def work_on(self, step: Step) -> Generator[Any]:
         """Compute slots as they are handed out until the step's result is there; yields micro-batches."""
@@ -132,9 +124,6 @@ class Run(Parts):
             match self.take(step):
                 case Compute(number, slot, orphan):
                     yield from self._compute(step, number, slot, orphan=orphan)
-                case Rehearse(number, slot):
-                    yield from self._hand_out_apart(step, number, slot)
-                    self.slots.end_rehearsal(step, number)
                 case Audit(number, slot):
                     yield from self._hand_out_apart(step, number, slot)
                     self.slots.end_audit(step, number, slot)
@@ -211,7 +200,7 @@ class Run(Parts):
 
     def _hand_out_apart(self, step: Step, number: int, slot: int) -> Generator[Any]:
         """The script computes a slot whose gradient is not used."""
-        batch = self.slots.rehearse(step, number, slot)
+        batch = self.slots.begin_redundant(step, number, slot)
         self.timeline.fetched(slot)
         if not self.slots.empty:
             yield batch
@@ -236,7 +225,6 @@ class Run(Parts):
         summary = self.replica.apply(number, result, rounds.gradients if rounds.terms else None)
         rounds.add(settled, self.batches.count(number))
         self.batches.settle(number)
-        self._arrivals.completed(number, result.of.generation)
         self._gauge.committed(self.batches.count(number), summary.loss)
         self._alarm.committed(result.of, summary.loss)
         self.done = number + 1
@@ -261,7 +249,7 @@ class Run(Parts):
             self.shared.run_out(step)
         return script
 
-    def take(self, step: Step | None) -> Compute | Rehearse | Audit | Apply | Begin | Done:
+    def take(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
         """Next work for the loop; copies, loads and restores are done on the way. `Begin`: the state is that step's."""
         shared = self.shared
         while True:
@@ -291,7 +279,7 @@ class Run(Parts):
                     )
                 case Verify(number):
                     self.replica.verify(number)
-                case Compute() | Rehearse() | Audit() | Apply() | Begin() | Done() as work:
+                case Compute() | Audit() | Apply() | Begin() | Done() as work:
                     return work
                 case never:
                     assert_never(never)

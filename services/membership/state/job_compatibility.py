@@ -42,8 +42,6 @@ def arithmetic(job: Terms, worker: Terms) -> str:
         ours, theirs = job.numerics.get(name, "nothing"), worker.numerics.get(name, "nothing")
         if ours != theirs:
             return f"numerics.{name} differs: the job has {ours}, this worker has {theirs}"
-    if job.canary and worker.canary and job.canary != worker.canary:
-        return f"this machine computes other bits: its canary gave {worker.canary}, that of the job {job.canary}"
     return ""
 
 

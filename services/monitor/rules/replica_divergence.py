@@ -17,16 +17,9 @@ _REFUSED = {
     "gradient": "computes other gradients than the others from equal data and weights",
 }
 _HINTS = {
-    (
-        "data",
-        "majority",
-    ): "compare its files with those of another node; nothing that it computed in that step was used",
-    ("gradient", "majority"): "test its processor and memory; nothing that it computed in that step was used",
-    (
-        "gradient",
-        "script",
-    ): "find what the script does otherwise there: an environment variable, a file, a hash(), what "
-    "it keeps; its processor still computes known kernels as it did; nothing that it computed in that step was used",
+    "data": "compare its files with those of another node; nothing that it computed in that step was used",
+    "gradient": "check whether the script depends on untracked state, a file or an environment variable; if it does "
+    "not, test the node's processor and memory. No result of this worker was used in that step",
 }
 _SHARED = (
     "What a script does after the loop over the micro-batches must be the same on all workers: no clock, no file, no "
@@ -45,7 +38,7 @@ def diverged(view: View, _now: float) -> Iterable[Finding]:
     for event in view.incidents.diverged.values():
         if event.what in _REFUSED:
             reason = f"{event.worker} on {event.node} {_REFUSED[event.what]} (step {event.step}); it was put out"
-            yield Finding("worker-diverged", event.worker, "critical", reason, _HINTS[event.what, event.by])
+            yield Finding("worker-diverged", event.worker, "critical", reason, _HINTS[event.what])
             continue
         hint = f"once can happen; if {event.node} does it again, test its memory"
         if event.by == "script":

@@ -77,7 +77,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     init_digest: str = ""  # hash of them
     lanes: bool = True  # workers of one host share memory for what passes between them
     encrypt_links: bool = True  # where the endpoint has a key
-    overlap: str = "auto"  # gradients enter the ring during backward: on, off, or auto
+    overlap: bool = False  # Whether the reduction starts during the backward pass.
     transport: str = "tcp"  # how gradients travel: tcp or nccl; the same in all workers of a run
     verify_weights: bool = False
     """Compare the weights with all other workers' in every step; all workers of a run do, or none."""

@@ -141,16 +141,6 @@ def yes_or_no(value: Any) -> bool:
         raise Unfit("must be true or false") from None
 
 
-def when(value: Any) -> str:
-    """`on`, `off` or `auto`."""
-    if isinstance(value, str) and value.strip().lower() == "auto":
-        return "auto"
-    try:
-        return "on" if yes_or_no(value) else "off"
-    except Unfit:
-        raise Unfit("must be auto, 1 or 0") from None
-
-
 def one_of(*words: str, **gone: str) -> Parse:
     """One of these words; `gone` says of words that once were taken what to use instead."""
 

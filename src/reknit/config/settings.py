@@ -226,11 +226,10 @@ class NodeSettings:
         "In a secured cluster, allow torch's own unauthenticated connections: restart mode across hosts, and "
         "--transport nccl. reknit's connections stay authenticated and encrypted.",
     )
-    overlap: str = _setting(
-        "auto",
-        kinds.when,
-        "Gradients enter the ring while backward still runs; auto: where the network is slow enough.",
-        metavar="auto|1|0",
+    overlap: bool = _setting(
+        False,
+        kinds.yes_or_no,
+        "In ring mode, start reducing gradients during the backward pass. Helps CPU training on slow networks.",
     )
     data_dir: str = _setting(
         "",

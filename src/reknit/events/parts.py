@@ -46,7 +46,6 @@ class Terms(Part, frozen=True):
     parameters: tuple[str, ...] = ()  # one entry a tracked tensor, `name dtype shape`, in reduction order
     numerics: dict[str, str] = {}
     """The numeric contract: torch version, intra-op threads, ISA cap, flags that change bits."""
-    canary: str = ""  # digest of what a fixed set of kernels gave on this machine; empty: not computed
     verify: bool = False  # the weights are compared in every step: all workers do, or none
     transport: str = "tcp"  # what adds up gradients
     content: Content = Content()  # of the dataset

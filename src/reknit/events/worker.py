@@ -155,9 +155,8 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     digest: int
     right: int  # the others' digest
     by: Literal["majority", "own", "script"] = "majority"
-    """majority: more than half of the others agree; own: the worker saw its own bits change; script: the others agree,
-    and so much differs (or its processor still computes known kernels as before) that its script has done something
-    else than theirs."""
+    """majority: more than half of the others agree; own: a result changed while the worker stored it;
+    script: the others agree, and so many weights differ that the script must be the cause."""
     observer: str = ""  # the worker that tells it
 
 

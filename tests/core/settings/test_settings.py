@@ -71,24 +71,15 @@ def test_environment(tmp_path: Path, variable: str, text: str, where: tuple[str,
 
 
 @pytest.mark.parametrize(
-    ("text", "value"), [("1", "on"), ("0", "off"), ("auto", "auto"), ("ON", "on"), (" Auto ", "auto")]
-)
-def test_overlap_is_on_off_or_auto(tmp_path: Path, text: str, value: str) -> None:
-    assert resolve({}, {"REKNIT_OVERLAP": text}, tmp_path).node.overlap == value
-    assert resolve({"overlap": text}, {}, tmp_path).node.overlap == value
-
-
-@pytest.mark.parametrize(
     ("text", "value"), [("s3://bucket/x", "s3://bucket/x"), ("file:///tmp/x", "/tmp/x"), ("a:b/c", "a:b/c")]
 )
 def test_checkpoints_go_to_a_folder_or_an_address(tmp_path: Path, text: str, value: str) -> None:
     assert resolve({"checkpoint_dir": text}, {}, tmp_path).checkpoint.checkpoint_dir == value
 
 
-def test_overlap_is_nothing_else(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="must be auto, 1 or 0, not 'sometimes'"):
-        resolve({}, {"REKNIT_OVERLAP": "sometimes"}, tmp_path)
-    assert resolve({}, {}, tmp_path).node.overlap == "auto"
+def test_overlap_is_off_unless_enabled(tmp_path: Path) -> None:
+    assert resolve({}, {"REKNIT_OVERLAP": "1"}, tmp_path).node.overlap is True
+    assert resolve({}, {}, tmp_path).node.overlap is False
 
 
 def test_our_own_variable_goes_before_torchruns(tmp_path: Path) -> None:

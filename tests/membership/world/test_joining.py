@@ -235,9 +235,6 @@ def test_with_relaxed_numerics_it_is_let_in_and_the_job_is_told_once_that_it_is_
         "numerics.t differs: the job has 1, this worker has 2",
     )
     assert not town.refusals
-    town.register("b-0", incarnation=2, terms=msgspec.structs.replace(TERMS, canary="b" * 16))
-    town.run(3.0)
-    assert [(e.worker, e.incarnation) for e in inexact(town)] == [("b-0", 1)], "a canary alone, where the job has none"
 
 
 def test_what_cannot_work_is_refused_also_with_relaxed_numerics() -> None:

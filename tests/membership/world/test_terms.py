@@ -18,7 +18,6 @@ JOB = Terms(
     seed=7,
     parameters=("fc.weight float32 32x4", "fc.bias float32 32", "bn.mean float32 32"),
     numerics={"torch": "2.13.0", "threads": "1"},
-    canary="a" * 16,
     verify=True,
 )
 
@@ -52,13 +51,8 @@ ROWS: list[tuple[dict[str, Any], str]] = [
         {"numerics": {**JOB.numerics, "isa": "avx2"}},
         "numerics.isa differs: the job has nothing, this worker has avx2",
     ),
-    ({"canary": ""}, ""),  # one that did not compute it
     (
-        {"canary": "b" * 16},
-        f"this machine computes other bits: its canary gave {'b' * 16}, that of the job {'a' * 16}",
-    ),
-    (
-        {"canary": "b", "numerics": {"torch": "2.13.1", "threads": "1"}},
+        {"numerics": {"torch": "2.13.1", "threads": "1"}},
         "numerics.torch differs: the job has 2.13.0, this worker has 2.13.1",
     ),
     ({"verify": False}, "verify_weights differs: the job has it on, this worker off"),

@@ -17,7 +17,6 @@ from reknit.worker.collective.group_transport import GroupTransport
 from reknit.worker.collective.pieces import Section, Shape
 from reknit.worker.collective.process_group import Make
 from reknit.worker.collective.redundant_computation import Try
-from reknit.worker.collective.step_agreement import SlotNote
 from reknit.worker.ring import next_task
 from reknit.worker.ring.copy_requests import StateCopy
 from reknit.worker.ring.event_sink import Outlet
@@ -32,11 +31,9 @@ from reknit.worker.ring.tasks import (
     Done,
     Leave,
     Load,
-    Rehearse,
     Restore,
     Verify,
 )
-from reknit.worker.state.digest import MAJORITY
 from support.ring.exchange import exchange
 
 FLOATS = 3000
@@ -65,7 +62,7 @@ def gradient(step: int, slot: int, weights: np.ndarray) -> np.ndarray:
     return (rng.standard_normal(FLOATS) * 10.0 ** rng.integers(-6, 6, FLOATS) + 0.01 * weights).astype(np.float32)
 
 
-def proof_of(slot: np.ndarray) -> int:
+def digest_of(slot: np.ndarray) -> int:
     """Digest of all that a slot's buffer holds."""
     return int.from_bytes(hashlib.sha256(slot.tobytes()).digest()[:8], "little") or 1
 
@@ -108,7 +105,6 @@ class PretendWorker:
         """Result chain after the steps that are in the weights."""
         self.computed: list[tuple[int, int]] = []
         self.applied: list[int] = []
-        self.rehearsals: list[tuple[int, str]] = []
         self.wrong_from = total
         """First step whose gradients are computed wrongly here: one bit each."""
         self.outlet = Memory()
@@ -119,7 +115,6 @@ class PretendWorker:
         self.trail: list[str] = []
         self.hold: Callable[[int, int], None] = lambda step, slot: None
         self.meddle: Callable[[str, int], None] = lambda when, step: None
-        self.watched = (-1, 0)
         self.shared = exchange(
             name, SHAPE, outlet=self.outlet, slots=slots, total=total, used=used, verify_weights=verify
         )
@@ -195,14 +190,13 @@ class PretendWorker:
                     shared.begin(state.step)
                 case Begin(step):
                     shared.begin(step)
-                case Verify() | Rehearse() | Audit():
+                case Verify() | Audit():
                     self._compare(work)
                 case Copy(step):
                     shared.copies.begin(step)
                     raw = memoryview(self._state())
                     shared.copies.answer(StateCopy(step, self.chain, b"", raw, self.engine.ledger.export()))
                 case Compute(step, slot):
-                    self._watch(step)
                     self.hold(step, slot)
                     self.meddle("compute", step)
                     self.note(f"compute {step}.{slot}", self.weights)
@@ -226,27 +220,16 @@ class PretendWorker:
                     self.outcome = "done"
                     return
 
-    def _watch(self, step: int) -> None:
-        """Look at the own weights before the first slot of a step, where no majority will (as `digest.Watch` does)."""
-        if self.watched[0] != step and self.shared.weights.witnesses < MAJORITY:
-            self.watched = step, int(self.digest[:16], 16) or 1
-
-    def _compare(self, work: Verify | Rehearse | Audit) -> None:
+    def _compare(self, work: Verify | Audit) -> None:
         shared, step = self.shared, work.step
         if isinstance(work, Audit):
             self.note(f"audit {step}.{work.slot}", self.weights)
             self._tell(step, work.slot, self._slot(step, work.slot))
             return
-        if isinstance(work, Rehearse):
-            self.note(f"rehearse {step}.{work.slot}", self.weights)
-            self.rehearsals.append((step, shared.rehearsed(proof_of(self._slot(step, work.slot)))))
-            return
         self.meddle("verify", step)
         self.note(f"verify {step}", self.weights)
         digest = int(self.digest[:16], 16) or 1
-        changed = self.watched[0] == step and self.watched[1] != digest
-        before = self.watched[1] if changed else 0
-        shared.verified(step, digest, before=before, state=digest if step == shared.total else 0)
+        shared.verified(step, digest, state=digest if step == shared.total else 0)
         self.meddle("verified", step)
 
     def _compute(self, step: int, slot: int) -> None:
@@ -256,12 +239,11 @@ class PretendWorker:
         buffer[: len(right)] = right
         if looked_at and self.shared.looks_at(step, slot):
             self._tell(step, slot, right)
-        proved = slot == self.shared.proof_slot(step)
-        self.shared.put(step, slot, buffer, SlotNote(slot, proof=proof_of(right)) if proved else None)
+        self.shared.put(step, slot, buffer)
 
     def _tell(self, step: int, slot: int, held: np.ndarray) -> None:
         """What came of a slot that others compute too."""
-        self.shared.audited(step, Try(slot, self.name, 1, proof_of(held), new=self.shared.auditing.new))
+        self.shared.audited(step, Try(slot, self.name, 1, digest_of(held), new=self.shared.auditing.new))
 
     def _slot(self, step: int, slot: int) -> np.ndarray:
         """What a slot's buffer must hold."""
@@ -274,7 +256,6 @@ class PretendWorker:
         return self.weights.tobytes() + self.counter.to_bytes(8, "little")
 
     def _load(self, raw: bytes) -> None:
-        self.watched = -1, 0
         self.weights = np.frombuffer(raw[:-8], np.float32).copy()
         self.counter = int.from_bytes(raw[-8:], "little")
 

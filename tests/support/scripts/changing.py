@@ -129,6 +129,7 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
     ring.track(model=model, optimizer=optimizer, **({"keeping": keeping} if keeping is not None else {}))
     if keeping is not None:
+        ring.merge("keeping.*", "mean")  # Later declarations take precedence.
         ring.merge("keeping.counted", "sum")
         ring.merge("keeping.seen", "sum")
         ring.merge("keeping.least", "min")

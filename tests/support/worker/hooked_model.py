@@ -12,12 +12,11 @@ from torch import nn
 from reknit.events import Range
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.gradient.backward_hooks import REHEARSALS, STEADY, Arrivals
+from reknit.worker.training.gradient.backward_hooks import DRY_RUNS, STEADY, Arrivals
 from reknit.worker.training.gradient.flat_buffer import Flat
-from reknit.worker.training.gradient.overlap_trial import Overlap
 from support.ring.exchange import exchange
 
-LEARNING = STEADY + REHEARSALS
+LEARNING = STEADY + DRY_RUNS
 WIDTH = 192
 Script = Callable[[nn.Module, int], None]
 """What a script does with a micro-batch: forward, backward, and what else it likes; gets the slot's number."""
@@ -26,16 +25,15 @@ Script = Callable[[nn.Module, int], None]
 class Desk:
     """A main thread's side for one worker with one slot a step; the test plays the engine."""
 
-    def __init__(self, model: nn.Module, when: str = "on", slots: int = 1) -> None:
+    def __init__(self, model: nn.Module, slots: int = 1, *, enabled: bool = True) -> None:
         self.model = model
         self.flat = Flat(Tracked(model=model))
         self.shared = exchange("a", self.flat.shape, slots=slots, total=1000)
         self.stock(slots)
         self.said: list[str] = []
         self.broken: list[int] = []
-        self.overlap = Overlap(when)
         self.shared.early.on_spoilt = self.broken.append
-        self.arrivals = Arrivals(self.flat, self.shared, self.overlap, self.said.append)
+        self.arrivals = Arrivals(self.flat, self.shared, self.said.append, enabled=enabled)
         self.slots = slots
         self.step = -1
         self.given: list[int] = []

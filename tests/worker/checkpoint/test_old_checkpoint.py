@@ -6,6 +6,7 @@ from pathlib import Path
 
 import torch
 
+from reknit.checkpoint.manifest import MANIFEST, read_manifest
 from reknit.checkpoint.restore import read_checkpoint
 from reknit.runtime import msgpack_codec
 from reknit.worker.state.serialization import load
@@ -25,3 +26,10 @@ def test_it_is_loaded_without_them() -> None:
     assert b"".join(p.detach().numpy().tobytes() for p in model.parameters()).hex() == WEIGHTS
     assert optimizer.param_groups[0]["lr"] == 0.1
     assert all("momentum_buffer" in optimizer.state[p] for p in model.parameters())
+
+
+def test_manifest_with_a_field_that_was_removed_loads() -> None:
+    assert b'"canary":' in (OLD / MANIFEST).read_bytes()
+    terms = read_manifest(OLD).terms
+    assert terms is not None
+    assert "torch" in terms.numerics

@@ -59,7 +59,7 @@ def test_a_newcomer_that_computes_wrongly_is_put_out_in_its_first_steps(rings, o
     # Each worker reaches the verdict in its own thread, so the new worker can fail before another one reports it.
     wait_until(lambda: refused(rings), what="the eviction is reported")
     assert refused(rings) == {"new"}
-    assert "most likely the script" in str(new.error)
+    assert isinstance(new.error, RefusedByJob)
     assert new.shared.step == new.wrong_from
     assert new.wrong_from not in rings.workers["a"].applied
 

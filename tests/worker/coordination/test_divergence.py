@@ -121,33 +121,16 @@ def test_a_result_that_arrives_other_than_it_was_sent_is_not_committed(heal, cal
     assert any("diverged: the result of step 3 arrived here" in b.error for b in ring.told(RingBroken))
 
 
-def test_of_two_the_one_that_saw_its_own_weights_change_learns(heal, calm):
+@pytest.mark.parametrize(("moment", "step"), [("verified", 3), ("put", 4)])
+def test_of_two_nobody_goes_on_when_nothing_tells_who_is_right(heal, moment, step):
     ring = heal("ab")
-    spoil(ring["b"], "put", 3)
-    ring.begin()
-    assert set(ring.finish()) == {calm}
-    (told,) = ring.told(WorkerDiverged)
-    assert (told.worker, told.by, told.observer) == ("b", "own", "a")
-
-
-def test_of_two_nobody_goes_on_when_nothing_tells_who_is_right(heal):
-    ring = heal("ab")
-    spoil(ring["b"], "verified", 3)
+    spoil(ring["b"], moment, step)
     ring.begin()
     wait_until(lambda: ring["a"].error and ring["b"].error, what="both fail")
     for name in "ab":
         assert isinstance(ring[name].error, Diverged)
         assert "different weights in step 4" in str(ring[name].error)
         assert max(ring[name].applied) == 3, "the doubtful step was not committed"
-
-
-def test_alone_it_stops_rather_than_go_on(heal):
-    ring = heal("a")
-    spoil(ring["a"], "put", 3)
-    ring.begin()
-    wait_until(lambda: ring["a"].error, what="it fails")
-    assert isinstance(ring["a"].error, Diverged)
-    assert max(ring["a"].applied) == 2
 
 
 @pytest.mark.parametrize("victim", ["a", "b", "s"])

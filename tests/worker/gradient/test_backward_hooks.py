@@ -107,7 +107,7 @@ def test_the_same_bytes_and_many_pieces_early(make, script, early):
     for step, right in enumerate(expected(model, script, steps)):
         desk.begin()
         assert desk.slot(script).tobytes() == right, step
-    assert desk.given[:LEARNING] == [0] * LEARNING, "nothing before it was learned and rehearsed"
+    assert desk.given[:LEARNING] == [0] * LEARNING, "nothing before it was learned and verified"
     assert desk.given[LEARNING:] == [early] * 3
     assert all(given < len(desk.cut) for given in desk.given), "the last ones only when the slot was handed in"
     assert desk.broken == []
@@ -205,7 +205,7 @@ def test_one_that_never_came_and_comes_is_noticed():
 
 
 def test_no_hook_is_left_and_none_is_there_without_need():
-    desk = Desk(tower(), when="off")
+    desk = Desk(tower(), enabled=False)
     desk.begin()
     desk.slot(plain)
     assert not desk.arrivals._hooks

@@ -69,7 +69,7 @@ CHANGES = [clipped, scaled_behind_the_back, one_bit, dropped, replaced, unscaled
 
 
 @pytest.mark.parametrize("script", [*CHANGES, hooked], ids=lambda script: script.__name__)
-def test_a_script_that_changes_gradients_in_every_slot_is_found_out_in_the_rehearsal(script):
+def test_a_script_that_changes_gradients_in_every_slot_is_found_out_in_the_dry_runs(script):
     steps = LEARNING + 2
     desk = Desk(tower())
     for right in expected(tower(), script, steps):

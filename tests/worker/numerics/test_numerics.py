@@ -1,19 +1,17 @@
-"""The numeric contract and the canary: what they see, and that they leave no trace."""
+"""The numeric contract records the settings that change the bits of a gradient."""
 
 from __future__ import annotations
 
 import json
 import os
-import random
 import subprocess
 import sys
 from collections.abc import Iterator
 
-import numpy as np
 import pytest
 import torch
 
-from reknit.worker.training.numerics import kernel_digest, numeric_contract
+from reknit.worker.training import numeric_contract
 
 
 @pytest.fixture(autouse=True)
@@ -25,66 +23,19 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-def test_the_canary_is_the_same_again_and_in_every_mode() -> None:
-    first = kernel_digest.sing()
-    assert len(first) == 16
-    with torch.no_grad():
-        assert kernel_digest.sing() == first
-    with torch.inference_mode():
-        assert kernel_digest.sing() == first
-    with torch.autocast("cpu", dtype=torch.bfloat16):
-        assert kernel_digest.sing() == first
-    before = torch.get_default_dtype()
-    torch.set_default_dtype(torch.float64)
-    try:
-        assert kernel_digest.sing() == first
-    finally:
-        torch.set_default_dtype(before)
-    with torch.device("meta"):
-        assert kernel_digest.sing() == first
-
-
-def test_the_canary_leaves_no_trace() -> None:
-    random.seed(1)
-    np.random.seed(1)
-    torch.manual_seed(1)
-    states = (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist())
-    kernel_digest.sing()
-    assert (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == states
-    assert torch.is_grad_enabled()
-
-
-def test_every_kernel_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    digests = {kernel_digest.sing()}
-    for kernel in kernel_digest._KERNELS:
-
-        def spoilt(inputs, kernel=kernel):
-            values = kernel(inputs)
-            last = values[-1].detach().clone().view(-1)
-            last.view(torch.int16 if last.element_size() == 2 else torch.int32)[0] ^= 1
-            return [*values[:-1], last]
-
-        kernels = tuple(spoilt if k is kernel else k for k in kernel_digest._KERNELS)
-        monkeypatch.setattr(kernel_digest, "_KERNELS", kernels)
-        digests.add(kernel_digest.sing())
-        monkeypatch.undo()
-    assert len(digests) == 1 + len(kernel_digest._KERNELS)
-
-
-def test_another_instruction_set_sings_another_song_and_says_so() -> None:
+def test_contract_records_the_instruction_set() -> None:
     code = (
         "import json, torch; torch.set_num_threads(1)\n"
-        "from reknit.worker.training.numerics import kernel_digest, numeric_contract\n"
-        "print(json.dumps([kernel_digest.sing(), numeric_contract.contract()]))"
+        "from reknit.worker.training import numeric_contract\n"
+        "print(json.dumps(numeric_contract.contract()))"
     )
     env = os.environ | {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41"}
     done = subprocess.run(
         [sys.executable, "-c", code], env=env, check=True, capture_output=True, text=True, timeout=300
     )
-    there, theirs = json.loads(done.stdout)
+    theirs = json.loads(done.stdout)
     mine = numeric_contract.contract()
     assert mine["cpu_capability"] != "DEFAULT", "this machine has nothing to leave out"
-    assert kernel_digest.sing() != there
     different = {name for name in mine.keys() | theirs.keys() if mine.get(name) != theirs.get(name)}
     assert different == {"cpu_capability", "env.ATEN_CPU_CAPABILITY", "env.ONEDNN_MAX_CPU_ISA"}
 

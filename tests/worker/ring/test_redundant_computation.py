@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,7 +10,18 @@ from hypothesis import strategies as st
 from reknit.events import Range
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective import redundant_computation
-from reknit.worker.collective.redundant_computation import EVERY, TRIES, Try, Verdict, checks, due, weigh, words
+from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.redundant_computation import (
+    EVERY,
+    TRIES,
+    Try,
+    Verdict,
+    checks,
+    due,
+    gradient_digest,
+    weigh,
+    words,
+)
 from reknit.worker.collective.resend_result import Committed
 from reknit.worker.collective.step_agreement import Settled
 from reknit.worker.ring.audit_tasks import Auditing
@@ -21,10 +33,10 @@ ABC = ("a", "b", "c")
 def tries(**had: str) -> list[Try]:
     """`a="x1 x1 x2"`: three tries of worker a, a letter for the batch, a digit for the gradient.
 
-    `-`: left out; `!`: its machine is not what it was; `+`: it has come later, and was not compared yet.
+    `-`: left out; `+`: it has come later, and was not compared yet.
     """
     return [
-        Try(2, worker, ord(one[0]), ord(one[1]), "!" not in one, left_out="-" in one, new="+" in one)
+        Try(2, worker, ord(one[0]), ord(one[1]), left_out="-" in one, new="+" in one)
         for worker, said in had.items()
         for one in said.split()
     ]
@@ -44,10 +56,8 @@ def tries(**had: str) -> list[Try]:
         ({"a": "x1 y2 z3", "b": "u4 v5 w6", "c": "r7 s8 t9"}, "chance", ()),
         ({"a": "x1 x2 x3", "b": "x4 x5 x6", "c": "x7 x8 x9"}, "chance", ()),
         ({"a": "x1 x1 x1", "b": "x2 x2 x2"}, "unknown", ("a", "b")),
-        ({"a": "x1 x1 x1", "b": "x2! x2! x2!"}, "machine", ("b",)),
         ({"a": "x1 x1 x1", "b": "x2 x3 x4"}, "chance", ()),
         ({"a": "x1+ x1+ x1+", "b": "x2 x2 x2"}, "machine", ("a",)),
-        ({"a": "x1+ x1+ x1+", "b": "x2! x2! x2!"}, "machine", ("b",)),
         ({"a": "x1+ x1+ x1+", "b": "x2+ x2+ x2+"}, "unknown", ("a", "b")),
         ({"a": "x1+ x2+ x3+", "b": "x4 x4 x4"}, "chance", ()),
         ({"a": "y1+ y1+ y1+", "b": "x2 x2 x2"}, "data", ("a",)),
@@ -97,20 +107,6 @@ def test_it_is_said_what_was_not_compared() -> None:
     said = words(verdict, EVERY, (1,), compared=128)
     assert said.endswith(f"What b computed in steps 129 to {EVERY - 1} was compared by nobody")
     assert "compared by nobody" not in words(verdict, 1, (1,), compared=0)
-
-
-@pytest.mark.parametrize(
-    ("had", "first"),
-    [
-        ({"a": "x1 x1 x1", "b": "x2 x2 x2", "c": "x1 x1 x1"}, "most likely the script"),
-        ({"a": "x1 x1 x1", "b": "x2+ x2+ x2+"}, "most likely the script"),
-        ({"a": "x1 x1 x1", "b": "x2! x2! x2!", "c": "x1 x1 x1"}, "Its processor or memory computes wrongly"),
-        ({"a": "x1 x1 x1", "b": "x2! x2! x2!"}, "Its processor or memory computes wrongly"),
-    ],
-)
-def test_the_likeliest_cause_is_said_first(had: dict[str, str], first: str) -> None:
-    said = words(weigh(tries(**had), tuple(had)), 7, (1,))
-    assert first in said.partition("(samples 1). ")[2].partition(".")[0], said
 
 
 def owned(*workers: str) -> tuple[Range, ...]:
@@ -165,3 +161,14 @@ def test_everybody_meets_everybody_in_time() -> None:
     assert met == {(a, b) for a in ABC for b in ABC if a != b}
     assert sum(map(due, range(100 * EVERY))) <= 100 + redundant_computation.FIRST + (100 * EVERY).bit_length()
     assert TRIES >= 2
+
+
+def test_gradient_digest_covers_only_gradients() -> None:
+    shape = Shape((Section("f4", 0, 40, gradients=24), Section("f8", 40, 80, gradients=16), Section("raw", 80, 96)))
+    buffer = np.arange(96, dtype=np.uint8)
+    right = gradient_digest(shape, buffer)
+    for at in range(96):
+        buffer[at] ^= 1
+        changed = gradient_digest(shape, buffer) != right
+        assert changed == (at < 24 or 40 <= at < 56), at
+        buffer[at] ^= 1

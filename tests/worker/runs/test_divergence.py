@@ -188,33 +188,6 @@ def test_a_script_that_trains_otherwise_is_told_what_differs_and_put_out(place: 
     assert "memory" not in run.shown
 
 
-def test_of_two_the_one_that_saw_its_weights_change_is_healed_by_the_other(place: Place, calm: str) -> None:
-    """A bit that flips while the other one cannot tell: found by the worker's own two digests, or nobody goes on."""
-    run = start(place, 2, "--checkpoint-every-steps", "10")
-
-    async def story() -> None:
-        job = await watch(place, run)
-        try:
-            names = job.members()
-            since = len(job.heard)
-            await job.bus.publish("j", ChaosAsked(worker=names[1], fault="flip-bit"))
-            await job.soon(lambda: job.told(WorkerDiverged, since) or job.told(WorkerFailed, since), "the bit is found")
-            if job.told(WorkerDiverged, since):
-                (told,) = job.told(WorkerDiverged, since)
-                assert (told.worker, told.by) == (names[1], "own")
-            else:  # it flipped between the end of the slots and the next step: nothing tells who is right
-                assert all("no majority" in e.error for e in job.told(WorkerFailed, since))
-                await job.soon(lambda: job.told(CheckpointRestored, since), "the last checkpoint is taken up")
-            place.open("gate")
-            assert await asyncio.to_thread(run.wait, 120.0) == 0, run.shown
-        finally:
-            await job.bus.close()
-
-    asyncio.run(story())
-    assert hashes(run) == {calm}
-    assert place.json("ledger", "verify", "--job", "j")["ok"]
-
-
 @pytest.mark.slow
 def test_of_two_with_other_moments_nobody_can_tell_and_the_run_goes_back(place: Place, calm: str) -> None:
     run = start(place, 2, "--checkpoint-every-steps", "10")

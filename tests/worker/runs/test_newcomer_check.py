@@ -88,5 +88,5 @@ def test_a_third_worker_joins(place: Place, fault: str) -> None:
         assert place.json("status", "--job", "j")["inexact"] == {"": inexact[0].difference}, "and the newcomer need not"
     else:
         assert {e.worker for e in refused} == {"n-2"}
-        assert "this worker computes other bits than the job's" in refused[0].reason
+        assert "n-2 computes another gradient than" in refused[0].reason
         assert len(told(WorkerRefused)) == 1, "it is not tried again"

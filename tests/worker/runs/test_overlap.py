@@ -91,7 +91,6 @@ def together(place: Place, script: Path, what: str, *flags: str) -> Command:
             "--slots",
             "4",
             "--overlap",
-            "1",
             "--threads",
             "1",
         ),

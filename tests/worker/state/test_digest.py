@@ -1,16 +1,12 @@
-"""The digest of the weights: every bit of every tensor counts, whatever its form; and who changed them."""
+"""The digest of the weights: every bit of every tensor counts, whatever its form."""
 
 from __future__ import annotations
 
-import itertools
-
-import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.worker.state import digest
-from reknit.worker.state.digest import Watch, WeightsDigest
+from reknit.worker.state.digest import WeightsDigest
 from reknit.worker.state.tracked import Tracked
 from support.worker import flat_state
 
@@ -110,93 +106,11 @@ def test_tensors_are_read_where_they_lie() -> None:
     assert raw.nbytes == 16_000_000
 
 
-@pytest.fixture(params=["inline", "beside"])
-def watched(request, monkeypatch) -> tuple[torch.nn.Module, WeightsDigest, Watch]:
-    if request.param == "beside":
-        monkeypatch.setattr(digest, "BESIDE", 0)
-    model = torch.nn.Linear(30, 20)
-    weights = digest_of(Tracked(model=model))
-    return model, weights, Watch(weights)
-
-
-def test_a_bit_that_changed_by_itself_is_seen(watched) -> None:
-    model, weights, watch = watched
-    watch.begin(3)
-    assert not watch.changed(3, weights.take())
-    flip(model.weight, 11, 5)
-    assert watch.changed(3, weights.take())
-
-
-def test_a_change_by_the_script_is_no_fault(watched) -> None:
-    model, weights, watch = watched
-    watch.begin(3)
-    with torch.no_grad():
-        model.weight.clamp_(-0.01, 0.01)
-    assert not watch.changed(3, weights.take())
-    watch.begin(4)
-    model.weight.data = model.weight.data.sign()
-    assert not watch.changed(4, weights.take())
-
-
-def test_nothing_is_said_of_a_step_that_was_not_begun_or_after_a_load(watched) -> None:
-    model, weights, watch = watched
-    watch.begin(3)
-    flip(model.weight, 0, 0)
-    assert not watch.changed(4, weights.take())
-    watch.forget()
-    assert not watch.changed(3, weights.take())
-    watch.begin(3)
-    assert not watch.changed(3, weights.take())
-
-
-def test_only_the_first_slot_of_a_step_begins_it(watched) -> None:
-    model, weights, watch = watched
-    watch.begin(3)
-    weights.take()
-    assert not watch.changed(3, weights.take())  # the thread has read by now
-    flip(model.bias, 0, 3)
-    watch.begin(3)
-    assert watch.changed(3, weights.take())
-
-
-def test_where_a_majority_tells_who_is_wrong_nobody_watches_itself(watched) -> None:
-    model, weights, watch = watched
-    watch.begin(3, witnesses=3)
-    flip(model.weight, 0, 0)
-    assert not watch.changed(3, weights.take())
-    watch.begin(4, witnesses=2)
-    assert not watch.changed(4, weights.take())
-    flip(model.weight, 0, 0)
-    assert watch.changed(4, weights.take())
-
-
-@pytest.mark.parametrize(("digest_seconds", "every"), [(0.001, 1), (0.0049, 1), (0.019, 4), (2.0, 400)])
-def test_watching_takes_no_more_than_its_share_of_the_time(digest_seconds, every) -> None:
-    model = torch.nn.Linear(30, 20)
-    weights = digest_of(Tracked(model=model))
-    now, taken, take = [0.0], [], weights.take
-
-    def slow_take() -> int:
-        now[0] += digest_seconds
-        taken.append(step)
-        return take()
-
-    weights.take = slow_take
-    watch = Watch(weights, clock=lambda: now[0])
-    for step in range(900):
-        for _ in range(3):  # slots
-            watch.begin(step, witnesses=2)
-        now[0] += 1.0 - min(1.0, digest_seconds) * (step in taken)
-    gaps = {b - a for a, b in itertools.pairwise(taken)}
-    assert gaps == {every}, taken
-
-
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 599), st.integers(0, 31))
 def test_any_flip_is_seen(index: int, bit: int) -> None:
     model = torch.nn.Linear(30, 20, bias=False)
     weights = digest_of(Tracked(model=model))
-    watch = Watch(weights)
-    watch.begin(0)
+    before = weights.take()
     flip(model.weight, index, bit)
-    assert watch.changed(0, weights.take())
+    assert weights.take() != before

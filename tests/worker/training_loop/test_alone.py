@@ -117,6 +117,8 @@ def through_reknit(model, make_optimizer, dataset, **options) -> nn.Module:
     optimizer = make_optimizer(model)
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
+        if any(isinstance(module, Counting) for module in model.modules()):
+            ring.merge("*.mean", "mean")
         for step in ring.steps(dataset, micro_batch=MICRO, slots=SLOTS, epochs=EPOCHS, seed=3, **options):
             for x, y in step:
                 step.backward(F.cross_entropy(model(x).float(), y))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,6 +18,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerRefused
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime.errors import UsageError
+from reknit.worker.training.gradient.module_buffers import UndeclaredBufferError
 from support.crews import Crew, alone, until
 from support.scripts.changing import CHANGES, train
 
@@ -173,6 +174,53 @@ def test_a_buffer_that_is_no_mean_is_an_error_by_name(kind: type[nn.Module], nam
     with pytest.raises(UsageError, match=rf"odd\.{name}") as caught:
         run()
     assert caught.value.hint
+
+
+class RunningMean(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(8))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.mean.lerp_(x.detach().mean(0), 0.1)
+        return x
+
+
+def train_first_layer(layer: nn.Module, *, slots: int = 4, declare: bool = False) -> None:
+    model = nn.Sequential(layer, nn.Linear(8, 2))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with reknit.join() as ring:
+        ring.track(model=model, optimizer=optimizer)
+        if declare:
+            ring.merge("*.mean", "mean")
+        for step in ring.steps(rows(), micro_batch=4, slots=slots, seed=0):
+            for inputs, labels in step:
+                step.backward(F.cross_entropy(model(inputs), labels))
+            optimizer.step()
+
+
+@pytest.mark.usefixtures("one_thread")
+def test_changing_buffer_of_custom_module_must_be_declared() -> None:
+    with pytest.raises(UndeclaredBufferError) as caught:
+        train_first_layer(RunningMean())
+    assert caught.value.name == "model.0.mean"
+
+
+@pytest.mark.usefixtures("one_thread")
+@pytest.mark.parametrize(("slots", "declare"), [(4, True), (1, False)])
+def test_custom_buffer_is_updated_when_declared_or_with_one_slot(slots: int, declare: bool) -> None:
+    layer = RunningMean()
+    train_first_layer(layer, slots=slots, declare=declare)
+    assert layer.mean.all()
+
+
+@pytest.mark.usefixtures("one_thread")
+@pytest.mark.parametrize("wrap", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
+def test_buffers_of_torch_layers_need_no_declaration(wrap: Callable[[nn.Module], nn.Module]) -> None:
+    layer = wrap(nn.Linear(8, 8))
+    before = next(layer.buffers()).clone()
+    train_first_layer(layer)
+    assert not torch.equal(next(layer.buffers()), before)
 
 
 def test_merge_names_what_is_there() -> None:

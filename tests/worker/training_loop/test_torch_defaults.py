@@ -11,7 +11,6 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import reknit
-from reknit.worker.training.numerics import kernel_digest
 
 
 @pytest.fixture(autouse=True)
@@ -59,10 +58,3 @@ def test_defaults_change_no_bit(dtype, device, at):
     usual = train(dtype=None, device=None, at=-1)
     other = train(dtype=dtype, device=device, at=at)
     assert all(torch.equal(a, b) for a, b in zip(usual, other, strict=True))
-
-
-def test_canary_sings_the_same_whatever_the_defaults():
-    usual = kernel_digest.sing()
-    torch.set_default_dtype(torch.float64)
-    with torch.device("meta"):
-        assert kernel_digest.sing() == usual

@@ -12,7 +12,6 @@ import inspect
 import itertools
 import os
 import signal
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
@@ -28,7 +27,6 @@ from reknit.runtime import log
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.batches import Fetched
 
-from .autotune import Autotune
 from .dataset_changes import marks
 
 _log = log.get("loader")
@@ -80,7 +78,6 @@ class LoaderFetch:
         self._marks: object = None
         self._epoch = -1
         self._changes = 0
-        self._autotune = Autotune(loader)
         processes: dict[str, Any] = {}
         if loader.num_workers > 0:
             processes = {
@@ -115,14 +112,13 @@ class LoaderFetch:
             if self._iterator is None:
                 self._iterator = self._begun()
             try:
-                number, seconds, *found = next(self._iterator)
+                number, *found = next(self._iterator)
             except StopIteration:  # nothing was on its way
                 self._iterator = self._begun()
                 continue
             except Exception:
                 self._asked.discard(key)
                 raise
-            self._autotune.fetched(seconds)
             self._asked.discard(tuple(number))
             self._here[tuple(number)] = found[0] if isinstance(found[0], ExceptionWrapper) else Fetched(*found)
         fetched = self._here.pop(key)
@@ -157,8 +153,6 @@ class LoaderFetch:
                 _log.warning("the script keeps changing its dataset, and loader processes begin anew each time")
         if now != self._marks or (self._renews and epoch != self._epoch):
             self.close()
-            if self._home is None and epoch != self._epoch:
-                self._autotune.begin(self._loader)
         self._marks, self._epoch = now, epoch
 
     def next_wanted(self) -> Wanted:
@@ -204,23 +198,23 @@ class _Slots(Dataset[Any]):
         self._fetch = fetch
 
     def __getitem__(self, wanted: Wanted) -> tuple[Any, ...]:
-        info, began = get_worker_info(), time.monotonic()
+        info = get_worker_info()
         if wanted.key == _NOTHING:
-            return _NOTHING, 0.0, None, 0
+            return _NOTHING, None, 0
         try:
             found = self._fetch(wanted)
         except Exception:
             if info is None:
                 raise
-            return wanted.key, 0.0, ExceptionWrapper(where=f"in loader process {info.id}")
-        return wanted.key, time.monotonic() - began, found.batch, found.size, found.doubt, found.about
+            return wanted.key, ExceptionWrapper(where=f"in loader process {info.id}")
+        return wanted.key, found.batch, found.size, found.doubt, found.about
 
 
 class ProcessInit:
     """A loader process begins: it ends with the worker, and finds the script's dataset where torch puts it."""
 
     def __init__(self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None) -> None:
-        self._worker, self._dataset, self._processes, self._own = worker, loader.dataset, loader.num_workers, own
+        self._worker, self._dataset, self._own = worker, loader.dataset, own
 
     def __call__(self, number: int) -> None:
         """As a loader's `worker_init_fn`."""
@@ -232,7 +226,6 @@ class ProcessInit:
         if info is not None:
             ForkingPickler.register(torch.UntypedStorage, _sent)
             object.__setattr__(info, "dataset", self._dataset)  # it is frozen
-            object.__setattr__(info, "num_workers", self._processes)  # whatever `autotune` has measured
         if self._own is not None:
             self._own(number)
 

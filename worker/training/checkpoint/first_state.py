@@ -10,6 +10,8 @@ import dataclasses
 import sys
 from collections.abc import Callable
 
+from torch.optim.lr_scheduler import LRScheduler
+
 from reknit.checkpoint import restore
 from reknit.checkpoint.local_copies import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
@@ -17,6 +19,7 @@ from reknit.checkpoint.newest import candidates
 from reknit.events import CheckpointRestored
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
 from reknit.sampling.sample_order import Course, course_of
+from reknit.worker.process import script_misuse
 from reknit.worker.process.node_memory import Sealed
 from reknit.worker.ring.ledger_queue import Pending
 from reknit.worker.ring.thread_exchange import Exchange
@@ -25,7 +28,6 @@ from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.gradient.flat_buffer import Flat
 
 from . import initial_weights
-from .extend_lr_schedule import Schedules
 from .memory_snapshots import MemorySnapshots
 
 _PATIENCE = 3.0  # seconds in which an object store has to answer while others may have the state
@@ -143,11 +145,9 @@ class Origin:
             print(f"reknit: {said}", file=sys.stderr, flush=True)  # noqa: T201 - the worker's log
         if found is not None:
             step, chain = self._place_of(found.manifest), found.manifest.chain
-            schedules = Schedules(self._tracked)
             serialization.load(self._tracked, found.layout, found.memory)
             self.script = found.script
-            if found.manifest.terms is not None and course_of(found.manifest.terms).steps != self._course.steps:
-                schedules.lengthen(found.manifest.step, step)
+            self._warn_if_schedule_is_outdated(found.manifest, step)
             self._flat.commit_buffers()
         # A restart from step 0 is published too, because it voids the steps that earlier generations have committed.
         restarted = shared.world is None or shared.generation > shared.world.first_generation
@@ -166,6 +166,20 @@ class Origin:
             )
         shared.restored(step, chain)
         return step, chain
+
+    def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
+        """Warn if schedulers were restored from a run with another length or another batch size."""
+        names = [name for name, value in self._tracked.others.items() if isinstance(value, LRScheduler)]
+        saved_total = self._course.steps if manifest.terms is None else course_of(manifest.terms).steps
+        if names and (manifest.step, saved_total) != (step, self._course.steps):
+            script_misuse.tell(
+                "outdated schedule",
+                f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and this run resumes at "
+                f"step {step} of {self._course.steps}. load_state_dict() restored the saved position and settings "
+                f"(such as T_max or total_steps) of {', '.join(names)}, so the schedule does not adapt to this run. "
+                "To use another schedule, compute the learning rate from step.index, or start a new run with "
+                "--init-from",
+            )
 
     def _restore_copy(self, ledger: Pending) -> tuple[int, int]:
         """Take the copy in the node's memory; a LookupError says why it cannot be used."""

@@ -4,7 +4,7 @@ A gradient may change after backward has told of it: a second backward in the sa
 place, a hook of the user's, `p.grad.data.mul_`, which no version counter tells. So
 
 * nothing is copied before every parameter's gradient has come equally often in each of the last slots;
-* nothing is given to the ring before the copies of `REHEARSALS` slots were equal, bit for bit, to the gradients that
+* nothing is given to the ring before the copies of `DRY_RUNS` slots were equal, bit for bit, to the gradients that
   the slots ended with;
 * the copies of each slot are compared in the same way before the slot's last pieces are given to the ring, so a step
   in which they differ is not committed anywhere. It is reduced again, and this worker does not overlap any more.
@@ -12,7 +12,6 @@ place, a hook of the user's, `p.grad.data.mul_`, which no version counter tells.
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections.abc import Callable
 
@@ -23,10 +22,9 @@ from reknit.worker.collective.pieces import Piece
 from reknit.worker.ring.thread_exchange import Exchange
 
 from .flat_buffer import Flat
-from .overlap_trial import Overlap
 from .tensor_sections import real
 
-REHEARSALS = 3
+DRY_RUNS = 3
 STEADY = 3
 """Slots in a row in which each gradient must have come equally often."""
 
@@ -34,16 +32,13 @@ STEADY = 3
 class Arrivals:
     """See the module; one a session, used by the main thread."""
 
-    def __init__(self, flat: Flat, shared: Exchange, overlap: Overlap, say: Callable[[str], None]) -> None:
+    def __init__(self, flat: Flat, shared: Exchange, say: Callable[[str], None], *, enabled: bool) -> None:
         self._flat = flat
         self._shared = shared
         self._early = shared.early
-        self._overlap = overlap
         self._say = say
-        self._said = ""
         self.early_slots = 0  # slots of which some pieces were to be had before they were complete
-        self._handed_in = self._completed = 0.0
-        self._possible = True
+        self._possible = enabled
         self._prefix = 0
         self._given = 0
         self._views: list[torch.Tensor] = []
@@ -57,7 +52,7 @@ class Arrivals:
         flat = self._flat
         self._ends = _ends(flat.shape.pieces(), flat.complete_with())
         self._possible = self._possible and all(p.device.type == "cpu" for p in flat.layout)
-        self._rehearsed = 0
+        self._dry_runs = 0
         self._steady = 0
         self._usual: list[int] = []
         self._fired = [0] * len(flat.layout)
@@ -65,7 +60,7 @@ class Arrivals:
 
     @property
     def possible(self) -> bool:
-        """False once it is known that this model, or this script, does not go together with overlap."""
+        """False if overlap is disabled, or is known to be incompatible with this model or script."""
         return self._possible
 
     def begin(self, step: int, slot: int, *, full: bool) -> None:
@@ -74,7 +69,7 @@ class Arrivals:
         Args:
             full: it is a full micro-batch: its gradients are not weighted.
         """
-        if not self._possible or not self._overlap.listening:
+        if not self._possible:
             self._unlisten()
             return
         if not self._hooks:
@@ -83,12 +78,12 @@ class Arrivals:
         self._fired = [0] * len(self._fired)
         if self._steady < STEADY or not self._flat.steady:
             return
-        rehearsed = self._rehearsed >= REHEARSALS
-        if rehearsed and not (full and self._overlap.wanted(step)):
+        verified = self._dry_runs >= DRY_RUNS
+        if verified and not full:
             return
         self._buffer = self._shared.pool.take(self._shared.own_shape)
-        self._live = rehearsed and self._early.begin(step, slot, self._buffer)
-        if rehearsed and not self._live:
+        self._live = verified and self._early.begin(step, slot, self._buffer)
+        if verified and not self._live:
             self._shared.pool.give(self._buffer)  # not the last slot: nothing would come of it
             self._buffer = None
             return
@@ -122,7 +117,7 @@ class Arrivals:
         else:
             different = self._different()
             if different is None:
-                self._rehearsed += 1
+                self._dry_runs += 1
                 return buffer, self._copied
             why = f"the gradient of {self._flat.name_of(different)} changes after backward has finished it"
         self._possible = False
@@ -151,18 +146,6 @@ class Arrivals:
     def handed_in(self) -> None:
         """The slot is with the exchange."""
         self._early.end()
-        self._handed_in = time.monotonic()
-
-    def completed(self, step: int, generation: int) -> None:
-        """A step is complete, in the world of this number."""
-        now = time.monotonic()
-        # gradients that fill no piece cannot leave early: a trial would only measure noise
-        if self._possible and self._ends[-1] and self._handed_in > self._completed > 0:
-            self._overlap.completed(step, now - self._completed, now - self._handed_in, generation)
-            if self._overlap.said != self._said:
-                self._said = self._overlap.said
-                self._say(self._said)
-        self._completed = now
 
     def close(self) -> None:
         """Take the hooks off the parameters, for good."""

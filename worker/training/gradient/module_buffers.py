@@ -8,6 +8,10 @@ Every slot of a step starts from the *committed* buffers. Afterwards each has it
 * `first`: slot 0's: flags and masks.
 * what the script said with `ring.merge`: all slots' values travel, and a function makes one of them.
 
+An average is right for a statistic and wrong for a queue, and only the user knows which one a buffer is. A `placed`
+buffer with several elements may therefore change only after `ring.merge(name, "mean")`, unless it belongs to one of
+torch's own layers.
+
 A buffer that is not part of the state (`persistent=False`) and changes its size or type in forward is a cache: it is
 left alone from then on, as is one that forward has made. One that is part of the state must keep its form.
 """
@@ -27,7 +31,6 @@ from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.collective.buffer_schema import Item
 from reknit.worker.state.tracked import Merge, Tracked
 
-from .detect_queue_buffers import looks_queued
 from .tensor_sections import Cell, real
 
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -40,14 +43,24 @@ _EXACT = 2**50
 CHANGED_FORM = 4096.0
 """Added to a buffer's count by a slot in which it got another size or type; a step has fewer slots."""
 
-_LOOKS = 4
-"""Steps for which a changing buffer is looked at more closely: is it a queue?"""
-
 Form = tuple[torch.dtype, tuple[int, ...]]
 _HINT = (
     "register it with persistent=False if it is a cache; else say how the micro-batches' values become one: "
     'ring.merge("{}", "last"), or "sum", "min", "max", or a function; see docs/script.md, State'
 )
+
+
+class UndeclaredBufferError(UnsupportedInRingMode):
+    """A micro-batch changed a buffer, and the script has not declared how to combine the micro-batches' values."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"the buffer {name} changes in the forward pass, and the script has not declared how to combine the values "
+            "of a step's micro-batches",
+            hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function for a '
+            "queue (see docs/script.md, Buffers). With a Trainer, use restart mode",
+        )
+        self.name = name
 
 
 @dataclasses.dataclass(slots=True)
@@ -66,6 +79,7 @@ class Held:
     merge: Merge | None
     cells: list[Cell]  # its parts of the flat buffer
     units: int  # in how many parts `placed` looks at it
+    needs_declaration: bool  # Whether it is an error if a micro-batch changes the buffer.
 
     @property
     def now(self) -> torch.Tensor | None:
@@ -108,7 +122,6 @@ class Buffers:
         self.held: list[Held] = []  # those in the layout, in its order
         self.version = 0  # another number whenever the layout has changed
         self._counted = (0, 0)
-        self._unknown: dict[str, int] = {}
         self.lay_out(first=True)
 
     def lay_out(self, *, first: bool = False, in_step: bool = False) -> None:
@@ -179,7 +192,13 @@ class Buffers:
         merge = self._tracked.merge_of(name)
         how = _how(module, form, transient=transient, merge=merge)
         cells, units = _cells(form, how, self._slots)
-        return Held(name, module, attribute, transient, form, committed, how, merge, cells, units)
+        needs_declaration = (
+            self._slots > 1
+            and math.prod(form[1]) > 1
+            and not _is_torch_layer(module)
+            and not self._tracked.declares(name)
+        )
+        return Held(name, module, attribute, transient, form, committed, how, merge, cells, units, needs_declaration)
 
     @property
     def committed(self) -> list[tuple[str, torch.Tensor]]:
@@ -230,29 +249,12 @@ class Buffers:
             changed = then is None or _form(then) != held.form or not torch.equal(now, then)
             counts.append(float(changed))
             if held.how == "placed":
-                if changed and self._slots > 1:
-                    self._check_queue(held, now)
+                if changed and held.needs_declaration:
+                    raise UndeclaredBufferError(held.name)
                 _write_placed(held, now, cells, changed=changed, blocking=blocking)
             elif held.how != "merged":
                 cells[0].copy_(real(now), non_blocking=not blocking)
         return counts
-
-    def _check_queue(self, held: Held, now: torch.Tensor) -> None:
-        then, looked = held.committed, self._unknown.get(held.name, 0)
-        if then is None or _form(then) != held.form or looked >= _LOOKS * self._slots:
-            return
-        self._unknown[held.name] = looked + 1
-        pointers = [
-            (int(one.committed), int(one.now))
-            for one in self.held
-            if one.module is held.module and one.form[0] == torch.int64 and math.prod(one.form[1]) == 1
-            if one.committed is not None and one.now is not None
-        ]
-        if looks_queued(then, now, pointers):
-            raise UnsupportedInRingMode(
-                f"{held.name} is a queue: each micro-batch of a step puts its entries at the same place of it",
-                hint=_HINT.format(held.name),
-            )
 
     def write_merged(self, views: Sequence[Sequence[torch.Tensor]], slot: int) -> None:
         """Write the values that all travel, each for itself: the slot's weight is not in them."""
@@ -296,6 +298,12 @@ class Buffers:
 def is_norm(module: torch.nn.Module) -> bool:
     """True for batch norm and its kin, whose buffers are running statistics that no gradient goes by."""
     return isinstance(module, torch.nn.modules.batchnorm._NormBase)
+
+
+def _is_torch_layer(module: torch.nn.Module) -> bool:
+    """Return whether torch defines how the module updates its buffers, as in spectral norm or a quantization observer."""
+    origin = type(module).__module__
+    return origin.startswith("torch.") and origin not in {torch.nn.Module.__module__, torch.nn.Sequential.__module__}
 
 
 def _form(tensor: torch.Tensor) -> Form:

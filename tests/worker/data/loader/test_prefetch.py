@@ -8,9 +8,9 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data import DataLoader, Dataset
 
-from reknit.worker.data.loader import autotune, loader_batches
+from reknit.worker.data.loader import loader_batches
 from reknit.worker.data.loader.loader_batches import LoaderBatches
 
 
@@ -58,30 +58,14 @@ def test_the_same_bits_whatever_the_plan_was() -> None:
     assert not [pid for pid in pids if psutil.pid_exists(pid)]
 
 
-@pytest.mark.parametrize(
-    ("busy", "seconds", "processes"), [(0, 0, 8), (0, 10, 1), (3, 10, 1), (10, 10, 3), (80, 10, 8), (1, 600, 8)]
-)
-def test_processes_for_the_next_epoch(busy: float, seconds: float, processes: int) -> None:
-    assert autotune.needed(8, busy, seconds) == processes
-
-
-class CountsProcesses(Noisy):
-    def __getitem__(self, sample: int) -> Any:
-        self.level = getattr(get_worker_info(), "num_workers", 2)
-        return super().__getitem__(sample)
-
-
-@pytest.mark.parametrize(("more", "later"), [({}, 1), ({"worker_init_fn": abs}, 2), ({"persistent_workers": True}, 2)])
-def test_fewer_processes_give_the_same_bits(monkeypatch: pytest.MonkeyPatch, more: dict[str, Any], later: int) -> None:
-    monkeypatch.setattr(autotune, "RESERVE", 0)
-    monkeypatch.setattr(autotune, "SHORT", float("inf"))
-    alone, ahead = of(0, CountsProcesses()), of(2, CountsProcesses(), **more)
+def test_every_epoch_uses_num_workers_processes() -> None:
+    alone, ahead = of(0), of(2)
     ahead.owned = lambda _step: [0, 1, 2, 3]
     try:
-        for step, processes in ((0, 2), (4, later)):
+        for step in (0, 4):
             got = [fetched(ahead, step, slot) for slot in range(4)]
             assert [batch for batch, _ in got] == [fetched(alone, step, slot)[0] for slot in range(4)]
-            assert len({pid for _, pids in got for pid in pids}) == processes
+            assert len({pid for _, pids in got for pid in pids}) == 2
     finally:
         ahead.close()
 

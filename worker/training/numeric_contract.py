@@ -1,7 +1,7 @@
 """The numeric contract: everything known to change the bits of a gradient besides the data and the weights.
 
-Two workers with equal contracts are *meant* to compute equal bits; whether they do, a canary says (`canary`), and each
-step's comparison of the weights.
+Workers with equal contracts are expected to compute bitwise identical gradients. Redundant computation of slots and
+the weight digest check that they do.
 """
 
 from __future__ import annotations

@@ -1,1 +1,0 @@
-"""What changes the bits of a gradient besides data and weights, and whether two machines agree on it."""
