@@ -20,7 +20,7 @@ from reknit.events import Range
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import reduction
 from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.route import route
+from reknit.worker.collective.reduction import route
 from reknit.worker.collective.step_agreement import Settled, Wishes
 from reknit.worker.links.connect_neighbours import link_next, take_previous
 from reknit.worker.links.link import Link

@@ -47,7 +47,7 @@ async def test_a_job_that_an_older_version_runs_over_gloo_is_not_joined() -> Non
 @pytest.mark.usefixtures("without_gpu")
 def test_what_a_machine_has_is_told_by_the_exit_status() -> None:
     def ask(name: str) -> tuple[int, str]:
-        command = [sys.executable, "-m", "reknit.worker.collective.choice", name]
+        command = [sys.executable, "-m", "reknit.worker.collective.select_transport", name]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         return done.returncode, done.stdout
 

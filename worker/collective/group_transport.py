@@ -9,11 +9,15 @@ group and that thread are left behind, and the next generation has its own.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import os
+import select
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from concurrent.futures import Future
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 import torch
@@ -26,13 +30,15 @@ from reknit.worker.links.link import Link, LinkBroken
 
 from . import process_group
 from .all_gather import circulate
-from .link_watch import Watch
 from .ordered_fold import Folded, OrderedFold
 from .process_group import Group, Make, MeetingStore
 from .reduction import Reduction
 from .route import Route
 from .step_agreement import Settled
 
+T = TypeVar("T")
+_SLICE = 0.05
+"""Seconds between looks at whether the world has moved on."""
 PATIENCE = 30.0
 """Seconds without an end of a fold until it has failed: all members have begun it, so nobody computes meanwhile."""
 EXPLAIN = 1.0
@@ -59,7 +65,7 @@ class GroupTransport:
         self._make = make
         self._moved = moved
         self._previous: Link | None = None
-        self._watch: Watch | None = None
+        self._watch: LinkWatch | None = None
         self._backend: Any = None
         # a stream of its own: what the script computes meanwhile is not waited for
         self._stream: torch.cuda.Stream | None = None
@@ -112,7 +118,7 @@ class GroupTransport:
         if previous is None or following is None:
             return
         self._previous = previous
-        self._watch = Watch(previous, following, self._moved)
+        self._watch = LinkWatch(previous, following, self._moved)
         store = MeetingStore(functools.partial(circulate, where.place, where.size, previous, following))
         make = functools.partial(self._make, store, where.place, where.size)
         self._backend = self._watch.beside(make, late=process_group.abort)
@@ -153,3 +159,83 @@ class GroupTransport:
         deadline = time.monotonic() + _FAREWELL
         for thread in self._left:
             thread.join(max(0.0, deadline - time.monotonic()))
+
+
+class LinkWatch:
+    """Waits for a process group while watching the ring's links.
+
+    A process group reports neither the death of a neighbor nor a membership change, but both close a link.
+
+    Used like this: `watch = LinkWatch(previous, following, moved)`, `watch.until(lambda: work.done)`, `watch.close()`.
+    """
+
+    def __init__(self, previous: Link | None, following: Link | None, moved: Callable[[], bool]) -> None:
+        self._moved = moved
+        self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._poll = select.poll()
+        self._poll.register(self._bell, select.POLLIN)
+        self._sides: dict[int, str] = {}
+        self._closed = False
+        self._lock = threading.Lock()  # nobody may write to the bell's number once it is another file's
+        for link in (previous, following):
+            if link is not None and link.fileno() >= 0:
+                # only the end of the stream: frames that a faster neighbour has sent already must not wake us for ever
+                self._poll.register(link.fileno(), select.POLLRDHUP)
+                self._sides[link.fileno()] = link.side
+
+    def ring(self) -> None:
+        """Wake the waiter; any thread, also after `close`."""
+        with self._lock:
+            if not self._closed:
+                with contextlib.suppress(BlockingIOError):
+                    os.eventfd_write(self._bell, 1)
+
+    def beside(
+        self, call: Callable[[], T], seconds: float | None = None, late: Callable[[T], Any] = lambda _: None
+    ) -> T:
+        """Return what a call returns that may block: it runs on a thread of its own, which is left behind if need be.
+
+        That is so after so many seconds too (`TimeoutError`); `late` gets what the call returns after it was left
+        behind.
+        """
+        done: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                done.set_result(call())
+            except BaseException as error:  # noqa: BLE001 - whatever it is, it is told to the thread that waits
+                done.set_exception(error)
+            self.ring()
+
+        threading.Thread(target=run, name="beside-links", daemon=True).start()
+        try:
+            if not self.until(done.done, seconds):
+                raise TimeoutError(f"nothing within {seconds:g} s")
+        except BaseException:
+            done.add_done_callback(lambda done: None if done.exception() else late(done.result()))
+            raise
+        return done.result()
+
+    def until(self, true: Callable[[], bool], seconds: float | None = None) -> bool:
+        """Wait until `true()`, looked at whenever the bell rings; False after `seconds`."""
+        deadline = None if seconds is None else time.monotonic() + seconds
+        while not true():
+            if self._moved():
+                raise WorldMoved("a newer world arrived while the process group was at work")
+            left = _SLICE if deadline is None else min(_SLICE, deadline - time.monotonic())
+            if left <= 0:
+                return False
+            for descriptor, _ in self._poll.poll(max(1, round(left * 1000))):
+                if descriptor == self._bell:
+                    with contextlib.suppress(BlockingIOError):
+                        os.eventfd_read(self._bell)
+                else:
+                    raise LinkBroken(self._sides[descriptor], "closed by the peer or aborted")
+        return True
+
+    def close(self) -> None:
+        """Free the bell."""
+        with self._lock:
+            if not self._closed:
+                self._closed = True
+                os.close(self._bell)

@@ -17,7 +17,7 @@ import torch
 from reknit.runtime.large_buffers import Buffer
 
 from .pieces import Shape
-from .route import Route
+from .reduction import Route
 
 PIECE = 4 << 20
 """Bytes that travel at once: enough for a GPU's links, and small against a model."""

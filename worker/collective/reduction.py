@@ -18,24 +18,26 @@ import dataclasses
 import select
 import sys
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Protocol, TypeVar
 
+import msgspec
 import numpy as np
 import xxhash
 from msgspec.structs import replace
 
+from reknit.events import Range
 from reknit.runtime.errors import WireError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.links.frames import Header, Kind
 from reknit.worker.links.link import Link, LinkBroken
 
 from . import pieces, step_agreement
-from . import verify_control_piece as control_piece
 from .all_gather import circulate
 from .buffer_schema import ContentsDiffer
 from .pieces import Piece, Shape
-from .route import Route
-from .step_agreement import Settled, Wishes
+from .step_agreement import Settled, SlotNote, Wishes
+
+C = TypeVar("C", Wishes, Settled)
 
 WINDOW = 8
 """Pieces waiting to be sent from which on the first active rather takes in what comes back than folds more of them."""
@@ -43,6 +45,33 @@ _TAIL = 16 << 10
 """The ends of sections within so many last bytes leave with the control piece, which never waits for their effect."""
 _ALL = sys.maxsize
 """A piece after the last one, whatever the shape is."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """Where this worker stands in the reduction of one step."""
+
+    place: int  # distance from the first active along the ring
+    last: int  # place of the last active
+    size: int  # workers in the ring
+    before: int  # slots covered when a partly summed piece reaches this worker
+    own: int  # slots this worker adds
+
+    @property
+    def passes_final(self) -> bool:
+        """True if the next worker still needs the final piece."""
+        return self.size > 1 and (self.place + 1) % self.size != self.last
+
+
+def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
+    """Find this worker's place. `owners`: non-empty ranges in slot order; their order along the ring is the same."""
+    start = ring.index(owners[0].worker)
+    rotated = [*ring[start:], *ring[:start]]
+    places = {worker: place for place, worker in enumerate(rotated)}
+    mine = places[me]
+    before = max((r.end for r in owners if places[r.worker] < mine), default=0)
+    own = sum(r.end - r.first for r in owners if r.worker == me)
+    return Route(place=mine, last=places[owners[-1].worker], size=len(ring), before=before, own=own)
 
 
 class Arrivals(Protocol):
@@ -294,10 +323,10 @@ class Reduction:
         where, number = self.where, len(self.cut)
         wishes = self.wishes()
         if self.doubt:
-            wishes = control_piece.with_culprits(wishes, self._whole or (), where.before, self.cut, self.samples)
+            wishes = _with_nonfinite_slots(wishes, self._whole or (), where.before, self.cut, self.samples)
         if where.place > 0:
-            heard = control_piece.decode(self._told, Wishes)
-            control_piece.compare(heard, self.step, chain=self.chain, weights=wishes.weights, state=wishes.state)
+            heard = _decode_control(self._told, Wishes)
+            _compare_digests(heard, self.step, chain=self.chain, weights=wishes.weights, state=wishes.state)
             if heard.sent != self._got.intdigest():
                 reason = f"diverged: partial sums of step {self.step} arrived other than they were sent"
                 raise LinkBroken("previous", reason)
@@ -316,9 +345,9 @@ class Reduction:
         self._folded += 1
 
     def _take_settled(self, payload: bytes, after: int) -> Settled:
-        settled = control_piece.decode(payload, Settled)
+        settled = _decode_control(payload, Settled)
         weights = self.witness() if self.where.last == 0 else 0
-        control_piece.compare(settled, self.step, chain=self.chain, weights=weights)
+        _compare_digests(settled, self.step, chain=self.chain, weights=weights)
         if settled.after != after:
             raise LinkBroken(
                 "previous",
@@ -384,3 +413,39 @@ def _readable(milliseconds: int | None, *sources: Link | Arrivals) -> list[int]:
     for source in sources:
         poll.register(source.fileno(), select.POLLIN)
     return [fd for fd, _ in poll.poll(milliseconds)]
+
+
+def _decode_control(payload: bytes, kind: type[C]) -> C:
+    """Decode what came from the previous worker."""
+    try:
+        value = step_agreement.decode(payload)
+    except WireError as error:
+        raise LinkBroken("previous", str(error)) from error
+    if not isinstance(value, kind):
+        raise LinkBroken("previous", f"control piece holds {type(value).__name__}, not {kind.__name__}")
+    return value
+
+
+def _compare_digests(told: Wishes | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
+    """Break the ring if the received digests differ from this worker's. A digest of 0 is not compared."""
+    if told.chain != chain:
+        why = f"before step {step} the chain is {told.chain:016x} there and {chain:016x} here"
+    elif told.weights and weights and told.weights != weights:
+        why = f"step {step} was computed with weights {told.weights:016x} there, {weights:016x} here"
+    elif told.state and state and told.state != state:
+        why = f"in step {step} the optimizer's state is {told.state:016x} there, {state:016x} here"
+    else:
+        return
+    raise LinkBroken("previous", f"diverged: {why}")
+
+
+def _with_nonfinite_slots(
+    wishes: Wishes, slots: Sequence[Buffer], first: int, cut: Sequence[Piece], samples: Callable[[int], tuple[int, ...]]
+) -> Wishes:
+    """Name the slots whose gradient is not finite, from `first` on, with their samples."""
+    notes = {note.slot: note for note in wishes.notes}
+    for slot, buffer in enumerate(slots, first):
+        if not pieces.finite(buffer, cut):
+            note = notes.get(slot) or SlotNote(slot)
+            notes[slot] = dataclasses.replace(note, nonfinite=samples(slot))
+    return msgspec.structs.replace(wishes, notes=tuple(notes[slot] for slot in sorted(notes)))

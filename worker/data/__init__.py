@@ -1,1 +1,5 @@
-"""Datasets, loaders and streams to micro-batches, under random numbers of their own; digests of what they hold."""
+"""Turns datasets, loaders and streams into micro-batches that depend only on the seed, the step and the slot.
+
+``inputs`` selects the source of micro-batches. The package also has the digests with which workers compare their data,
+and the file cache behind ``reknit.open``.
+"""

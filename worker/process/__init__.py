@@ -1,1 +1,4 @@
-"""What a worker process does as a process: signals, failure reports, the script's files."""
+"""Process-level support for the agent and for the workers of both modes.
+
+It covers running the script, selecting the mode, signals, failure reports, liveness locks, CPU priority and memory.
+"""

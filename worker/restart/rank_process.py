@@ -1,6 +1,6 @@
 """The life of a rank process: wait for a rank, then run the script as ``python -u script.py`` would under torchrun.
 
-If the script selects ring mode, the process becomes a ring worker and continues in ``worker/training/process_main.py``.
+If the script selects ring mode, the process becomes a ring worker and continues in the functions of ``RingMode``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ import signal
 import socket
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
@@ -23,8 +25,9 @@ from reknit.events import RankError
 from reknit.runtime import process_title
 from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
+from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import mode, packages_to_preload, script_runner
-from reknit.worker.training import process_main
+from reknit.worker.process.order import Order
 
 from . import channel
 from .progress_reporter import ProgressReporter, process_group_exists
@@ -32,8 +35,21 @@ from .progress_reporter import ProgressReporter, process_group_exists
 _MAX_TRACEBACK_CHARACTERS = 16_000
 
 
+@dataclass(frozen=True, slots=True)
+class RingMode:
+    """The functions with which a rank process continues as a ring worker.
+
+    Attributes:
+        enter: Sets up the process as a ring worker. Receives the pipes for standard output and standard error.
+        finish: Reports the exception that ended the script, if any, and exits.
+    """
+
+    enter: Callable[[Order, Connection, Connection], None]
+    finish: Callable[[BaseException | None], NoReturn]
+
+
 def main(
-    order: process_main.Order, stdout: Connection, stderr: Connection, agent: socket.socket, no_python: bool
+    order: Order, stdout: Connection, stderr: Connection, agent: socket.socket, *, no_python: bool, ring_mode: RingMode
 ) -> NoReturn:
     """Wait for the agent's ``Start`` message, run the script, and exit with its exit code.
 
@@ -43,6 +59,7 @@ def main(
         stderr: Pipe to the agent for standard error.
         agent: The channel to the agent.
         no_python: Whether the script is a program to execute directly.
+        ring_mode: The functions to call if the script selects ring mode.
     """
     os.setsid()
     die_with_parent(os.getppid())
@@ -73,7 +90,7 @@ def main(
     if python := os.environ.get("PYTHON_EXEC"):
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
-    _Rank(order, start, agent, stdout, stderr).run(context, args)
+    _Rank(order, start, agent, stdout, stderr, ring_mode=ring_mode).run(context, args)
 
 
 class _Rank:
@@ -81,12 +98,15 @@ class _Rank:
 
     def __init__(
         self,
-        order: process_main.Order,
+        order: Order,
         start: channel.Start,
         agent: socket.socket,
         stdout: Connection,
         stderr: Connection,
+        *,
+        ring_mode: RingMode,
     ) -> None:
+        self._ring_mode = ring_mode
         self._order, self._start, self._agent = order, start, agent
         self._pipes = stdout, stderr
         self._pid = os.getpid()
@@ -101,11 +121,11 @@ class _Rank:
             packages_to_preload.record_import_order(self._start.environment, process_group_exists)
         mode.on_select_ring(self._select_ring)
         channel.set_agent(self._agent)
-        process_main.seed_generators(context)
+        seed_generators(context)
         self._reporter.start()
         error = script_runner.run(self._order.script, args, module=self._order.module)
         if self._is_ring_worker:
-            process_main.finish(error, must_join=True)
+            self._ring_mode.finish(error)
         if os.getpid() == self._pid:  # A child that the script forked with os.fork() also returns here.
             self._reporter.stop()
             if error is not None and not isinstance(error, SystemExit):
@@ -135,7 +155,7 @@ class _Rank:
         for name in (*self._start.environment, RANK):
             os.environ.pop(name, None)
         self._is_ring_worker = True
-        process_main.become_ring_worker(self._order, *self._pipes)
+        self._ring_mode.enter(self._order, *self._pipes)
 
 
 def describe(error: BaseException) -> RankError:

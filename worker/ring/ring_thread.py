@@ -15,10 +15,10 @@ from reknit.events import WorkerDiverged, WorldChanged
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import reduction
-from reknit.worker.collective.interface import Tcp, Transport
+from reknit.worker.collective.reduction import route
 from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.route import route
 from reknit.worker.collective.step_agreement import Plan, Settled
+from reknit.worker.collective.transport import Tcp, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import LinkBroken

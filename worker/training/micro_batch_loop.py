@@ -190,7 +190,7 @@ class Slots:
         return digest
 
     def collect(self, step: Step, number: int, slot: int, take: Callable[[Shape], Buffer]) -> tuple[Buffer, Said]:
-        """Write what the script has computed since `begin_redundant` into a buffer, and return what it has said of it."""
+        """Return a buffer with the gradients computed since `begin_redundant`, and the reported loss and metrics."""
         said = step.end_slot()
         self._flat.check_unchanged()
         self._look(number)

@@ -1,7 +1,7 @@
 """The life of a ring worker's process, from its fork to its exit.
 
 With ``--ring``, or once the job is known to be in ring mode, the agent's forkserver calls ``main``. Otherwise the
-process starts as a rank, and ``worker/restart/rank_process.py`` calls ``become_ring_worker`` and ``finish``.
+process starts as a rank, and the forkserver passes ``become_ring_worker`` and ``finish`` to it as a ``RingMode``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import atexit
 import ctypes
 import faulthandler
 import gc
-import hashlib
 import importlib
 import io
 import os
@@ -19,7 +18,6 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
@@ -28,10 +26,12 @@ from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerConte
 from reknit.runtime import process_title
 from reknit.runtime.errors import ReknitError, UsageError
 from reknit.runtime.prctl import die_with_parent
+from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import cpu_priority, packages_to_preload, script_runner, script_snapshot, sigterm
 from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, one_line
 from reknit.worker.process.foreign_launcher_env import strays
-from reknit.worker.process.liveness_lock import Lifeline, hold_as_worker
+from reknit.worker.process.liveness_lock import hold_as_worker
+from reknit.worker.process.order import Order
 
 from . import current_session
 
@@ -42,20 +42,6 @@ _USE_RESTART_MODE = (
     "reknit.lightning"
 )
 _TERMINATED = 128 + signal.SIGTERM
-
-
-@dataclass(frozen=True, slots=True)
-class Order:
-    """What to run and how."""
-
-    worker: str  # id
-    context: str  # the WorkerContext as JSON, for `REKNIT_WORKER`
-    script: str  # path, or module name
-    args: tuple[str, ...]  # the user's, untouched
-    module: bool  # `script` is a module's name
-    threads: int  # intra-op threads
-    lifeline: Lifeline | None = None  # to be held for life; the agent waits for it
-    behind: bool = False  # stand back until it is a member
 
 
 def main(order: Order, stdout: Connection, stderr: Connection) -> NoReturn:
@@ -256,18 +242,3 @@ def _keep_freed_memory() -> None:
     ):
         if mallopt is not None and variable not in os.environ:
             mallopt(parameter, value)
-
-
-def seed_generators(context: WorkerContext) -> None:
-    """Seed Python, NumPy and torch identically in all processes, if ``--seed`` or ``--ring`` asks for that.
-
-    Without a seed, a call such as ``random_split`` would give each ring worker different samples.
-    """
-    if context.seed >= 0:
-        root = f"seed/{context.seed}"
-    elif context.mode == "ring" and "torch" in sys.modules:
-        root = f"{context.job}/{context.first_run or context.run}"
-    else:
-        return
-    seed = hashlib.sha256(root.encode()).digest()[:8]
-    importlib.import_module("reknit.worker.data.batches").seed_all(int.from_bytes(seed) >> 1)

@@ -16,8 +16,7 @@ import torch
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Collate
-from reknit.worker.data.choose_batches import batches_of
-from reknit.worker.data.evaluation_dataset import evaluated
+from reknit.worker.data.inputs import batches_of, evaluated
 from reknit.worker.process import mode, sigterm
 from reknit.worker.process.failure import Interrupted, is_the_scripts
 

@@ -17,7 +17,7 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointRestored, Member, WorkerLeaving, WorldChanged, heartbeats
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import Course
-from reknit.worker.collective.choice import Choice
+from reknit.worker.collective.select_transport import Choice
 from reknit.worker.data import script_random_generators
 from reknit.worker.data.batches import Batches, Collate
 from reknit.worker.data.variables_in_scope import variables

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
-from reknit.worker.collective import choice, process_group
+from reknit.worker.collective import process_group, select_transport
 from support import cases
 
 LINGERS = 5.0
@@ -77,6 +77,6 @@ def train(ring: Any, gate: Any, **options: Any) -> Any:
         made.append(size)
         return Backend(store, rank, size)
 
-    choice.check = lambda name, parameters: torch.device("cpu")
+    select_transport.check = lambda name, parameters: torch.device("cpu")
     process_group.nccl = lambda device: make
     return cases.train(ring, gate, **options) | {"groups": made}

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from reknit.worker.collective.pieces import Piece, Section, Shape
-from reknit.worker.collective.reduction import Reduction
-from reknit.worker.collective.route import Route
+from reknit.worker.collective.reduction import Reduction, Route
 from reknit.worker.collective.step_agreement import Settled, Wishes
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import LinkBroken

@@ -8,7 +8,7 @@ import pytest
 
 from reknit.events import Range
 from reknit.sampling import micro_batch_assignment
-from reknit.worker.collective.route import route
+from reknit.worker.collective.reduction import route
 from reknit.worker.links.frames import HEADER, PIECE
 from reknit.worker.ring import recovery_decision
 from reknit.worker.ring.recovery_decision import Entry

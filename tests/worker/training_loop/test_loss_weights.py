@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, default_collate
 
 import reknit
 from reknit.runtime.errors import UsageError
-from reknit.worker.data.count_samples_in_batch import size_of
+from reknit.worker.data.batches import size_of
 from reknit.worker.process import script_misuse
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(1))

@@ -114,6 +114,8 @@ def test_a_state_fits_fresh_objects_at_any_step_and_is_not_touched(case: str) ->
     c = make(case)
     with reknit.join() as ring:
         ring.track(**c.objects())
+        if case == "odd":
+            ring.merge("model.mean", "mean")
         for step in ring.steps(c.dataset, micro_batch=c.micro, slots=c.slots, epochs=c.epochs, seed=3):
             if step.index in (0, 1, 4):
                 assert_travels(c, make(case, 9))

@@ -10,9 +10,9 @@ import torch.distributed as dist
 
 from reknit.config.resolve import resolve
 from reknit.runtime.errors import UsageError
-from reknit.worker.collective.choice import Choice, check
-from reknit.worker.collective.interface import Tcp
 from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.select_transport import Choice, check
+from reknit.worker.collective.transport import Tcp
 
 HERE = [torch.zeros(1)]
 

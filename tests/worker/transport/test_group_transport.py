@@ -14,11 +14,9 @@ import xxhash
 from reknit.events import Range
 from reknit.worker.collective import buffer_schema, group_transport, pieces
 from reknit.worker.collective.buffer_schema import ContentsDiffer, Item
-from reknit.worker.collective.group_transport import GroupTransport, Unusable
-from reknit.worker.collective.link_watch import Watch
+from reknit.worker.collective.group_transport import GroupTransport, LinkWatch, Unusable
 from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.reduction import Reduction
-from reknit.worker.collective.route import Route
+from reknit.worker.collective.reduction import Reduction, Route
 from reknit.worker.collective.step_agreement import Settled, Wishes
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
@@ -190,7 +188,7 @@ def test_a_newer_world_frees_who_waits() -> None:
     a, b = pair()
     moved = threading.Event()
     link = Link(a, "previous", 1, lambda: None)
-    watch = Watch(link, None, moved.is_set)
+    watch = LinkWatch(link, None, moved.is_set)
     try:
         late: list[int] = []
         go = threading.Event()

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from reknit.config.child_process_env import Endpoint
-from reknit.worker.collective.choice import Choice
 from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.select_transport import Choice
 from support.crews import Crew
 
 GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from reknit.worker.collective import ordered_fold, pieces
 from reknit.worker.collective.ordered_fold import Folded, OrderedFold, leaving
 from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.route import Route
+from reknit.worker.collective.reduction import Route
 
 SHAPE = Shape((Section("f4", 0, 400, gradients=360), Section("f8", 400, 448, gradients=16), Section("raw", 448, 464)))
 HOST = torch.device("cpu")

@@ -6,6 +6,7 @@ pipes for stdout and stderr, and an exit status that is also right when the fork
 
 from __future__ import annotations
 
+import functools
 import multiprocessing
 import os
 import shutil
@@ -24,6 +25,7 @@ from typing import Any
 from reknit.worker.agent.cleanup.last_will import LastWill
 from reknit.worker.agent.cleanup.orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
 from reknit.worker.process import packages_to_preload
+from reknit.worker.process.order import Order
 from reknit.worker.restart import rank_process, store
 from reknit.worker.training import process_main
 
@@ -31,6 +33,9 @@ from .preload import PRELOAD, TEMPORARY
 from .start_preloading_forkserver import ImportsAhead
 
 _PRELOAD = "reknit.worker.agent.process.preload"
+_RING_MODE = rank_process.RingMode(
+    enter=process_main.become_ring_worker, finish=functools.partial(process_main.finish, must_join=True)
+)
 
 
 @dataclass(slots=True)
@@ -80,7 +85,7 @@ class Forkserver:
         }
         if not self._preload_torch and PRELOAD not in os.environ:
             # A script may set environment variables before it imports torch, so its first start imports torch itself.
-            told[PRELOAD] = f"{rank_process.__name__},{store.__name__}"
+            told[PRELOAD] = f"{rank_process.__name__},{store.__name__},{process_main.__name__}"
         if "PYTHONHASHSEED" not in os.environ:
             # the order of a set of words, and what hash() says of them, is the same on all nodes and after a resume
             told["PYTHONHASHSEED"] = "0"
@@ -92,7 +97,7 @@ class Forkserver:
             for name in told:
                 del os.environ[name]
 
-    def fork(self, order: process_main.Order, channel: socket.socket | None = None, *, no_python: bool = False) -> Hand:
+    def fork(self, order: Order, channel: socket.socket | None = None, *, no_python: bool = False) -> Hand:
         """Fork a ring worker, or a rank process if ``channel`` is given. Waits until the forkserver is ready.
 
         Raises:
@@ -105,8 +110,8 @@ class Forkserver:
             if channel is None:
                 process = self._context.Process(target=process_main.main, args=(order, out_end, err_end))
             else:
-                args = (order, out_end, err_end, channel, no_python)
-                process = self._context.Process(target=rank_process.main, args=args)
+                target = functools.partial(rank_process.main, no_python=no_python, ring_mode=_RING_MODE)
+                process = self._context.Process(target=target, args=(order, out_end, err_end, channel))
             process.start()
         except BaseException:
             out.close()

@@ -7,7 +7,7 @@ import time
 from reknit.config.child_process_env import AgentContext, WorkerContext, of_run, to_env
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.process.liveness_lock import Lifeline
-from reknit.worker.training.process_main import Order
+from reknit.worker.process.order import Order
 
 
 def order_of(

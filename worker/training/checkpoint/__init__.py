@@ -1,1 +1,5 @@
-"""Writing this worker's part of a checkpoint, and what a run begins with."""
+"""Checkpoints in the ring mode training loop.
+
+This package copies the state at step boundaries for checkpoints, memory snapshots and joining workers, commits
+checkpoints while the broker is unreachable, and restores the state from which a run starts.
+"""

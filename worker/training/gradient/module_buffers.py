@@ -57,8 +57,8 @@ class UndeclaredBufferError(UnsupportedInRingMode):
         super().__init__(
             f"the buffer {name} changes in the forward pass, and the script has not declared how to combine the values "
             "of a step's micro-batches",
-            hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function for a '
-            "queue (see docs/script.md, Buffers). With a Trainer, use restart mode",
+            hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function '
+            "for a queue (see docs/script.md, Buffers). With a Trainer, use restart mode",
         )
         self.name = name
 
@@ -301,7 +301,7 @@ def is_norm(module: torch.nn.Module) -> bool:
 
 
 def _is_torch_layer(module: torch.nn.Module) -> bool:
-    """Return whether torch defines how the module updates its buffers, as in spectral norm or a quantization observer."""
+    """Return whether the module is one of torch's own layers, such as spectral norm, and not just a container."""
     origin = type(module).__module__
     return origin.startswith("torch.") and origin not in {torch.nn.Module.__module__, torch.nn.Sequential.__module__}
 

@@ -8,10 +8,9 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from reknit.worker.data.loader import loader_batches
-from reknit.worker.data.loader.loader_batches import LoaderBatches
+from reknit.worker.data.loader import LoaderBatches, batches_of_loader
 
 
 class Noisy(Dataset[Any]):
@@ -31,7 +30,7 @@ class Noisy(Dataset[Any]):
 
 def of(processes: int, data: Noisy | None = None, **more: Any) -> LoaderBatches:
     loader = DataLoader(data or Noisy(), batch_size=3, shuffle=True, num_workers=processes, **more)
-    return loader_batches.of(loader, slots=4, epochs=2, seed=5)
+    return batches_of_loader(loader, slots=4, epochs=2, seed=5)
 
 
 def fetched(batches: LoaderBatches, step: int, slot: int) -> tuple[Any, set[int]]:

@@ -21,14 +21,13 @@ from torch.utils.data import (
 )
 
 from reknit.runtime.errors import UsageError
-from reknit.worker.data.loader import loader_batches
-from reknit.worker.data.loader.loader_batches import LoaderBatches
+from reknit.worker.data.loader import LoaderBatches, batches_of_loader
 
 ROWS = list(range(37))
 
 
 def of(loader: DataLoader[Any], slots: int = 4, epochs: int = 3, seed: int = 0) -> LoaderBatches:
-    return loader_batches.of(loader, slots=slots, epochs=epochs, seed=seed)
+    return batches_of_loader(loader, slots=slots, epochs=epochs, seed=seed)
 
 
 def slots_of(batches: LoaderBatches, epoch: int) -> list[tuple[int, ...]]:
@@ -145,7 +144,7 @@ def test_a_sampler_without_end(processes: int) -> None:
     loader = DataLoader(ROWS, batch_size=5, sampler=Endless(processes, 0))  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="without end"):
         of(loader)
-    one, late = (loader_batches.of(loader, slots=3, epochs=1, seed=0, steps=11) for _ in range(2))
+    one, late = (batches_of_loader(loader, slots=3, epochs=1, seed=0, steps=11) for _ in range(2))
     assert one.course.steps == 11
     epochs = [slots_of(one, epoch) for epoch in range(3)]
     assert slots_of(late, 2) == epochs[2]

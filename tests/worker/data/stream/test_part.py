@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from reknit.runtime.errors import UsageError
-from reknit.worker.data.choose_batches import batches_of
-from reknit.worker.data.stream.part import Mark, Opened, Part
-from reknit.worker.data.stream.split import Split
+from reknit.worker.data.inputs import batches_of
+from reknit.worker.data.stream import Mark, Opened, Part, Split
 
 
 class Numbers:

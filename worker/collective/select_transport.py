@@ -1,7 +1,7 @@
-"""Which transport a run uses, and what that needs: checked before anything is linked, with errors to act on.
+"""Selects the transport of a run, and checks its requirements before the ring is connected.
 
-`python -m reknit.worker.collective.choice nccl` tells whether that one can work on this machine: exit status 0 if it
-can; else one line of JSON says why not (`error`, `hint`), with status 2.
+``python -m reknit.worker.collective.select_transport nccl`` exits with status 0 if that transport can work on this
+machine. Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and exits with status 2.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from reknit.runtime.large_buffers import Buffer
 
 from . import process_group
 from .group_transport import GroupTransport
-from .interface import Tcp, Transport
 from .pieces import Shape
+from .transport import Tcp, Transport
 
 
 @dataclasses.dataclass(frozen=True)

@@ -12,26 +12,36 @@ import inspect
 import itertools
 import os
 import signal
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
+from types import ModuleType
 from typing import Any
 
 import msgspec
+import numpy as np
 import torch
+import xxhash
 from torch._utils import ExceptionWrapper
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from reknit.runtime import log
 from reknit.runtime.prctl import die_with_parent
-from reknit.worker.data.batches import Fetched
 
-from .dataset_changes import marks
+from .batches import Fetched
 
 _log = log.get("loader")
+AHEAD = 64
+"""Steps that are looked at for slots to be fetched ahead."""
 _OFTEN = 5
 _BY_VALUE = 32 << 10  # bytes: half of a pipe
+_DEEPEST = 3
+_MOST = 500
+_FEW = 64
+_SMALL = 1 << 16
+"""Bytes of an array that are looked at; of a larger one nothing tells that it was changed in place."""
+_PLAIN = (type(None), bool, int, float, complex, str, bytes)
 _begin: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """As torch has it: the script's own loaders may be watched."""
 Key = tuple[int, int, int]
@@ -146,7 +156,7 @@ class LoaderFetch:
         """The processes have a dataset of their own: they are begun anew when the script has changed its one."""
         if not self._loader.num_workers:
             return
-        now = marks(self._roots)
+        now = _dataset_marks(self._roots)
         if now != self._marks and self._marks is not None:
             self._changes += 1
             if self._changes == _OFTEN:
@@ -245,3 +255,48 @@ def _received(data: bytes) -> torch.UntypedStorage:
 
 def _as_it_is(value: Any) -> Any:
     return value
+
+
+class _Same:
+    """Equal to that of the same object alone; it keeps the object, so that no other one can take its place."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and other._value is self._value
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+def _dataset_marks(roots: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return a value that changes when the script modifies the dataset of which the loader processes hold a copy.
+
+    Numbers and strings are compared by value, tensors by version, and other objects by identity.
+    """
+    found: list[object] = []
+    seen: set[int] = set()
+    todo = [(value, 0) for value in roots.values()]
+    while todo and len(found) < _MOST:
+        value, depth = todo.pop()
+        if isinstance(value, _PLAIN):
+            found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
+            continue
+        found.append(_Same(value))
+        if id(value) in seen or depth >= _DEEPEST or isinstance(value, (ModuleType, type)):
+            continue
+        seen.add(id(value))
+        match value:
+            case torch.Tensor():
+                found.append(0 if value.is_inference() else value._version)  # noqa: SLF001 - it has no public name
+            case np.ndarray():
+                found.append(value.size if value.nbytes > _SMALL else xxhash.xxh3_64_intdigest(value.tobytes()))
+            case dict():
+                found.append(len(value))
+                todo += [(item, depth + 1) for item in itertools.islice(value.values(), _FEW)]
+            case list() | tuple() | set():
+                found.append(len(value))
+                todo += [(item, depth + 1) for item in itertools.islice(value, _FEW)]
+            case _:
+                todo += [(item, depth + 1) for item in getattr(value, "__dict__", {}).values()]
+    return tuple(found)

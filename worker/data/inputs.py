@@ -1,17 +1,17 @@
-"""What `ring.steps` was given, as micro-batches: a dataset, a stream, a loader over one, or nothing."""
+"""Validates the data arguments of ``ring.steps`` and ``ring.evaluate``, and selects the source of micro-batches."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from reknit.runtime.errors import UsageError
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.sample_order import Course
 
 from .batches import Batches, Collate, length_of
-from .loader import loader_batches
-from .stream import stream_batches
+from .loader import batches_of_loader, own_collate
+from .stream import batches_of_stream
 from .without_dataset import Draws
 
 
@@ -40,17 +40,17 @@ def batches_of(
     stream = _stream_of(data)
     if stream is not None:
         bare = not isinstance(data, DataLoader)
-        return stream_batches.of(
+        return batches_of_stream(
             DataLoader(stream) if bare else data,
             size=_size(micro_batch) if bare else data.batch_size,
             slots=slots,
             epochs=epochs,
             seed=seed,
-            collate=collate if bare else loader_batches.own_collate(data),
+            collate=collate if bare else own_collate(data),
             steps=steps,
         )
     if isinstance(data, DataLoader):
-        return loader_batches.of(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
+        return batches_of_loader(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
     course = Course(length_of(data), _size(micro_batch), slots, epochs, seed)
     return Batches(data, course if steps is None else course.of_steps(steps), collate)
 
@@ -84,3 +84,27 @@ def _draws(steps: int | None, slots: int, seed: int, *, other: bool) -> Draws:
             hint="ring.steps(None, steps=…, slots=…): each slot is one draw of the script's",
         )
     return Draws(steps, slots, seed)
+
+
+def evaluated(data: Any, micro_batch: int | None, collate: Collate | None) -> tuple[Any, int, Collate | None]:
+    """Return the dataset, samples of a micro-batch, and the collate function.
+
+    Raises:
+        UsageError: a loader over a stream, or over whole batches; nobody said how large a micro-batch is.
+    """
+    if not isinstance(data, DataLoader):
+        if micro_batch is None:
+            raise UsageError(
+                "ring.evaluate was not told how many samples are measured at once", hint="say micro_batch=…"
+            )
+        return data, micro_batch, collate
+    if isinstance(data.dataset, IterableDataset) or data.batch_sampler is None:
+        raise UnsupportedInRingMode(
+            "ring.evaluate was given a loader whose samples cannot be shared: a stream, or whole batches",
+            hint="give it a dataset with __len__ and __getitem__, or measure on every worker by yourself",
+        )
+    batches = batches_of_loader(data, slots=1, epochs=1, seed=0)
+    dataset, drawn = data.dataset, batches.drawn(0)
+    if drawn is not None:
+        dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
+    return dataset, micro_batch or batches.course.micro_batch, collate or own_collate(data)
