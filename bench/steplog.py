@@ -133,7 +133,7 @@ def active_at(done: Iterable[Done], pid: int, after: int = -1) -> float | None:
     Args:
         done: the workers' notes.
         pid: the process.
-        after: only a later generation counts: a newcomer may compute a slot to rehearse, of a step of the others.
+        after: only a later generation counts.
     """
     return min((one.time for one in done if one.pid == pid and one.slots > 0 and one.generation > after), default=None)
 

@@ -125,7 +125,7 @@ def weigh(tries: Iterable[Try], jury: Sequence[str]) -> Verdict:
     orders = {one.worker: one.batch for one in drawn}
     if len(set(orders.values())) > 1:
         told = [worker for worker in jury if worker in orders]
-        return _blame("data", ORDER, orders, _most(orders, told) or orders[_elder(drawn, told)], told, in_batch=True)
+        return _blame("data", ORDER, orders, _most(orders, told, drawn) or orders[_elder(drawn, told)], told, in_batch=True)
     contested = [slot for slot, had in sorted(by_slot.items()) if _is_contested(had, jury)]
     if not contested:
         return Verdict(checked=sum(len({t.worker for t in had}) > 1 for had in by_slot.values()))
@@ -154,7 +154,7 @@ def _judge(slot: int, tries: Sequence[Try], jury: Sequence[str]) -> Verdict:
     said = {worker: next(iter(had)) for worker, had in batches.items()}
     if len(set(said.values())) > 1:
         # one set of data is as good as another, but there must be one: most have it, else the first that trained by it
-        right = _most(said, jury) or said[_elder(tries, jury)]
+        right = _most(said, jury, tries) or said[_elder(tries, jury)]
         return _blame("data", slot, said, right, jury, in_batch=True)
     return _judge_gradients(slot, tries, jury)
 
@@ -172,7 +172,7 @@ def _judge_gradients(slot: int, tries: Sequence[Try], jury: Sequence[str]) -> Ve
     """
     gradients = _each(tries, lambda t: t.gradient)
     steady = {worker: next(iter(had)) for worker, had in gradients.items() if len(had) == 1}
-    right = _most(steady, jury)
+    right = _most(steady, jury, tries)
     if right:
         return _blame("machine", slot, {w: steady.get(w, 0) for w in gradients}, right, jury)
     if len(steady) < len(gradients):
@@ -193,10 +193,15 @@ def _each(tries: Sequence[Try], what: Callable[[Try], int]) -> dict[str, set[int
     return found
 
 
-def _most(said: dict[str, int], jury: Collection[str]) -> int:
-    """What more than half of the jury have, 0 if there is no such thing."""
+def _most(said: dict[str, int], jury: Collection[str], tries: Iterable[Try]) -> int:
+    """Return the digest that more than half of the jury have, or 0 if there is none.
+
+    Joining workers alone cannot outvote the workers that have trained so far, because they may all lack the same
+    untracked state.
+    """
     most, count = max(collections.Counter(said.values()).items(), key=lambda item: item[1], default=(0, 0))
-    return most if 2 * count > len(jury) else 0
+    established = {said[t.worker] for t in tries if not t.new and t.worker in said}
+    return most if 2 * count > len(jury) and (most in established or not established) else 0
 
 
 def _blame(
