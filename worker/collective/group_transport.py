@@ -32,8 +32,7 @@ from . import process_group
 from .all_gather import circulate
 from .ordered_fold import Folded, OrderedFold
 from .process_group import Group, Make, MeetingStore
-from .reduction import Reduction
-from .route import Route
+from .reduction import Reduction, Route
 from .step_agreement import Settled
 
 T = TypeVar("T")

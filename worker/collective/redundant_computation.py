@@ -125,7 +125,9 @@ def weigh(tries: Iterable[Try], jury: Sequence[str]) -> Verdict:
     orders = {one.worker: one.batch for one in drawn}
     if len(set(orders.values())) > 1:
         told = [worker for worker in jury if worker in orders]
-        return _blame("data", ORDER, orders, _most(orders, told, drawn) or orders[_elder(drawn, told)], told, in_batch=True)
+        return _blame(
+            "data", ORDER, orders, _most(orders, told, drawn) or orders[_elder(drawn, told)], told, in_batch=True
+        )
     contested = [slot for slot, had in sorted(by_slot.items()) if _is_contested(had, jury)]
     if not contested:
         return Verdict(checked=sum(len({t.worker for t in had}) > 1 for had in by_slot.values()))
