@@ -62,7 +62,7 @@ def test_a_third_worker_joins(place: Place, fault: str) -> None:
             await bus.follow(heard.append, job="j")
             await soon(lambda: told(WorldChanged), "a world", 60.0)
             await asyncio.to_thread(run.until, "loss ")
-            await asyncio.to_thread(place.call, "scale", "2", "--job", "j")
+            await asyncio.to_thread(place.call, "scale", "3", "--job", "j")  # A spare is not checked.
             if fault == "machine":
                 await soon(lambda: told(WorkerRefused), "it is refused", 60.0)
             else:
