@@ -15,10 +15,10 @@ from reknit.events import WorkerDiverged, WorldChanged
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import reduction
-from reknit.worker.collective.interface import Tcp, Transport
+from reknit.worker.collective.reduction import route
 from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.route import route
 from reknit.worker.collective.step_agreement import Plan, Settled
+from reknit.worker.collective.transport import Tcp, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
 from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
 from reknit.worker.links.link import LinkBroken
@@ -102,7 +102,7 @@ class Engine:
             learner=self._learner,
             commit=lambda result: self._commit(result, publish=False),
         )
-        self.voice = Voice(shared, self.neighbours, self.ledger, parting=self.parting, feeder=self.feeder)
+        self.voice = Voice(shared, self.ledger, parting=self.parting, feeder=self.feeder)
         self._auditor = Auditor(shared, chance)
         self.standing = Standing(shared, Candidate(shared, anew=self._anew, fed=self._fed), register)
         shared.on_stray = self._stray

@@ -16,8 +16,7 @@ import torch
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Collate
-from reknit.worker.data.choose_batches import batches_of
-from reknit.worker.data.evaluation_dataset import evaluated
+from reknit.worker.data.inputs import batches_of, evaluated
 from reknit.worker.process import mode, sigterm
 from reknit.worker.process.failure import Interrupted, is_the_scripts
 
@@ -77,13 +76,14 @@ class Ring:
     def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
         """Say how the values that a step's micro-batches leave in a buffer become one; before `steps`.
 
-        Each micro-batch starts from the buffer as it was before the step. By default a buffer becomes the mean over
-        them, or where they write by place, what was written; see docs/script.md, «State».
+        Each micro-batch starts from the buffer as it was before the step. A buffer of a custom module that has
+        several elements and changes in the forward pass must be declared; see "Buffers" in docs/script.md.
 
         Args:
             name: of the buffer, with the name that its module is tracked by: `model.bank.seen`; or a pattern, `*.seen`.
-            how: `sum` (of what was added), `min`, `max`, `first`, `last`, or a function that gets the value before the
-                step and the list of the micro-batches' values, in their order, and returns the new value.
+            how: `mean` (for each element, over the micro-batches that wrote it), `sum` (of what was added), `min`,
+                `max`, `first`, `last`, or a function that receives the value before the step and the list of the
+                micro-batches' values, in their order, and returns the new value.
 
         Raises:
             UsageError: there is no such buffer or way, or `steps` was called already.

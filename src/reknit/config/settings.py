@@ -33,7 +33,6 @@ from .value_types import (
     NodeRange,
     NonNegativeFloat,
     NonNegativeInt,
-    OnOffAuto,
     OptionalIndex,
     Overhead,
     Port,
@@ -245,10 +244,9 @@ class NodeSettings:
         "In a secured cluster, allow torch's own unauthenticated connections: restart mode across hosts, and "
         "--transport nccl. reknit's connections stay authenticated and encrypted.",
     )
-    overlap: OnOffAuto = _setting(
-        "auto",
-        "Gradients enter the ring while backward still runs; auto: where the network is slow enough.",
-        metavar="auto|1|0",
+    overlap: bool = _setting(
+        False,
+        "In ring mode, start reducing gradients during the backward pass. Helps CPU training on slow networks.",
     )
     data_dir: str = _setting(
         "",

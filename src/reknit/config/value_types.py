@@ -106,10 +106,6 @@ def _metric_goal(value: Any) -> str:
     return f"min:{text}" if text.endswith("loss") and ":" not in text else text
 
 
-def _on_off_auto(value: Any) -> str:
-    return "auto" if _lowercase(value) == "auto" else "on" if convert(value, bool) else "off"
-
-
 def _signal_names(value: Any) -> str:
     names = split_list(value)
     if not set(names) <= signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP"}:
@@ -185,7 +181,6 @@ RunToResume = Annotated[
         r"auto|latest|never|\d{8}-\d{6}-[0-9a-f]+", "auto, latest, never or a run ID from `reknit checkpoints ls`"
     ),
 ]
-OnOffAuto = Annotated[Literal["auto", "on", "off"], Meta(description="auto, 1 or 0"), _on_off_auto]
 LogLevel = Annotated[Literal["debug", "info", "warning", "error"], Meta(), _lowercase]
 LogFormat = Annotated[Literal["text", "json"], Meta(), _lowercase]
 

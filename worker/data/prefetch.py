@@ -12,28 +12,36 @@ import inspect
 import itertools
 import os
 import signal
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
+from types import ModuleType
 from typing import Any
 
 import msgspec
+import numpy as np
 import torch
+import xxhash
 from torch._utils import ExceptionWrapper
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from reknit.runtime import log
 from reknit.runtime.prctl import die_with_parent
-from reknit.worker.data.batches import Fetched
 
-from .autotune import Autotune
-from .dataset_changes import marks
+from .batches import Fetched
 
 _log = log.get("loader")
+AHEAD = 64
+"""Steps that are looked at for slots to be fetched ahead."""
 _OFTEN = 5
 _BY_VALUE = 32 << 10  # bytes: half of a pipe
+_DEEPEST = 3
+_MOST = 500
+_FEW = 64
+_SMALL = 1 << 16
+"""Bytes of an array that are looked at; of a larger one nothing tells that it was changed in place."""
+_PLAIN = (type(None), bool, int, float, complex, str, bytes)
 _begin: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """As torch has it: the script's own loaders may be watched."""
 Key = tuple[int, int, int]
@@ -80,7 +88,6 @@ class LoaderFetch:
         self._marks: object = None
         self._epoch = -1
         self._changes = 0
-        self._autotune = Autotune(loader)
         processes: dict[str, Any] = {}
         if loader.num_workers > 0:
             processes = {
@@ -115,14 +122,13 @@ class LoaderFetch:
             if self._iterator is None:
                 self._iterator = self._begun()
             try:
-                number, seconds, *found = next(self._iterator)
+                number, *found = next(self._iterator)
             except StopIteration:  # nothing was on its way
                 self._iterator = self._begun()
                 continue
             except Exception:
                 self._asked.discard(key)
                 raise
-            self._autotune.fetched(seconds)
             self._asked.discard(tuple(number))
             self._here[tuple(number)] = found[0] if isinstance(found[0], ExceptionWrapper) else Fetched(*found)
         fetched = self._here.pop(key)
@@ -150,15 +156,13 @@ class LoaderFetch:
         """The processes have a dataset of their own: they are begun anew when the script has changed its one."""
         if not self._loader.num_workers:
             return
-        now = marks(self._roots)
+        now = _dataset_marks(self._roots)
         if now != self._marks and self._marks is not None:
             self._changes += 1
             if self._changes == _OFTEN:
                 _log.warning("the script keeps changing its dataset, and loader processes begin anew each time")
         if now != self._marks or (self._renews and epoch != self._epoch):
             self.close()
-            if self._home is None and epoch != self._epoch:
-                self._autotune.begin(self._loader)
         self._marks, self._epoch = now, epoch
 
     def next_wanted(self) -> Wanted:
@@ -204,23 +208,23 @@ class _Slots(Dataset[Any]):
         self._fetch = fetch
 
     def __getitem__(self, wanted: Wanted) -> tuple[Any, ...]:
-        info, began = get_worker_info(), time.monotonic()
+        info = get_worker_info()
         if wanted.key == _NOTHING:
-            return _NOTHING, 0.0, None, 0
+            return _NOTHING, None, 0
         try:
             found = self._fetch(wanted)
         except Exception:
             if info is None:
                 raise
-            return wanted.key, 0.0, ExceptionWrapper(where=f"in loader process {info.id}")
-        return wanted.key, time.monotonic() - began, found.batch, found.size, found.doubt, found.about
+            return wanted.key, ExceptionWrapper(where=f"in loader process {info.id}")
+        return wanted.key, found.batch, found.size, found.doubt, found.about
 
 
 class ProcessInit:
     """A loader process begins: it ends with the worker, and finds the script's dataset where torch puts it."""
 
     def __init__(self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None) -> None:
-        self._worker, self._dataset, self._processes, self._own = worker, loader.dataset, loader.num_workers, own
+        self._worker, self._dataset, self._own = worker, loader.dataset, own
 
     def __call__(self, number: int) -> None:
         """As a loader's `worker_init_fn`."""
@@ -232,7 +236,6 @@ class ProcessInit:
         if info is not None:
             ForkingPickler.register(torch.UntypedStorage, _sent)
             object.__setattr__(info, "dataset", self._dataset)  # it is frozen
-            object.__setattr__(info, "num_workers", self._processes)  # whatever `autotune` has measured
         if self._own is not None:
             self._own(number)
 
@@ -252,3 +255,48 @@ def _received(data: bytes) -> torch.UntypedStorage:
 
 def _as_it_is(value: Any) -> Any:
     return value
+
+
+class _Same:
+    """Equal to that of the same object alone; it keeps the object, so that no other one can take its place."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and other._value is self._value
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+def _dataset_marks(roots: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return a value that changes when the script modifies the dataset of which the loader processes hold a copy.
+
+    Numbers and strings are compared by value, tensors by version, and other objects by identity.
+    """
+    found: list[object] = []
+    seen: set[int] = set()
+    todo = [(value, 0) for value in roots.values()]
+    while todo and len(found) < _MOST:
+        value, depth = todo.pop()
+        if isinstance(value, _PLAIN):
+            found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
+            continue
+        found.append(_Same(value))
+        if id(value) in seen or depth >= _DEEPEST or isinstance(value, (ModuleType, type)):
+            continue
+        seen.add(id(value))
+        match value:
+            case torch.Tensor():
+                found.append(0 if value.is_inference() else value._version)  # noqa: SLF001 - it has no public name
+            case np.ndarray():
+                found.append(value.size if value.nbytes > _SMALL else xxhash.xxh3_64_intdigest(value.tobytes()))
+            case dict():
+                found.append(len(value))
+                todo += [(item, depth + 1) for item in itertools.islice(value.values(), _FEW)]
+            case list() | tuple() | set():
+                found.append(len(value))
+                todo += [(item, depth + 1) for item in itertools.islice(value, _FEW)]
+            case _:
+                todo += [(item, depth + 1) for item in getattr(value, "__dict__", {}).values()]
+    return tuple(found)
