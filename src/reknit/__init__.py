@@ -9,12 +9,13 @@ if TYPE_CHECKING:
     from .runtime.errors import ShardsFailed
     from .worker.data.file_cache.open_file import open as open  # noqa: A004
     from .worker.restart.resume.state import State
+    from .worker.state.values import Values
     from .worker.training.gradient.rounds_per_step import GradientNoise
     from .worker.training.lease_api import lease
     from .worker.training.ring_api import Ring, join
     from .worker.training.step_api import Step
 
-__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load"]
+__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "Values", "join", "lease", "load"]
 # not `open`: who imports all of it means the one that is built in
 _HOMES = {
     "GradientNoise": "reknit.worker.training.gradient.rounds_per_step",
@@ -26,6 +27,7 @@ _HOMES = {
     "Ring": "reknit.worker.training.ring_api",
     "State": "reknit.worker.restart.resume.state",
     "Step": "reknit.worker.training.step_api",
+    "Values": "reknit.worker.state.values",
 }
 
 

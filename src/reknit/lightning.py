@@ -10,10 +10,10 @@ from reknit.worker.process import mode
 mode.select_ring("imported reknit.lightning")
 substitution.reject_plain_trainers()
 
-from reknit.worker.integrations.lightning import strategy, unsupported_options
+from reknit.worker.integrations.lightning import _compat, strategy
 from reknit.worker.integrations.lightning.trainer import RingTrainer as Trainer
 
 __all__ = ["Trainer"]
 
-unsupported_options.check_version()
+_compat.check_version()
 strategy.reset_cached_ranks()

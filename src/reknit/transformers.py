@@ -15,13 +15,13 @@ substitution.reject_plain_trainers()
 
 import transformers
 
-from reknit.worker.integrations.transformers import unsupported_options
+from reknit.worker.integrations.transformers import _compat
 from reknit.worker.integrations.transformers.trainer import RingTraining
 
 __all__ = ["RingTraining", "Seq2SeqTrainer", "Trainer"]
 
 
-unsupported_options.check_version()
+_compat.check_version()
 
 
 class Trainer(RingTraining):

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 import xxhash
 
-from .variables_in_scope import variables, walk
+from reknit.worker.process.object_walker import variables, walk
 
 _DEEPEST = 4
 _SCRIPTS_DEEPEST = 2
@@ -69,7 +69,7 @@ def find(roots: Mapping[str, Any], deepest: int = _DEEPEST) -> list[tuple[str, A
     `deepest`: attributes of attributes, so many times.
     """
     found = []
-    for root, path, value in walk(roots, deepest, tuple(_KINDS)):
+    for root, path, value in walk(roots, deepest, lambda one: not isinstance(one, tuple(_KINDS))):
         kind = next((said for known, said in _KINDS.items() if isinstance(value, known)), "")
         if kind:
             found.append((f"{root}'s {path} ({kind})" if path else f"{root} ({kind})", value))

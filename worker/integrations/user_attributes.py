@@ -1,87 +1,115 @@
-"""What users keep in attributes of classes of their own: a count in a callback, an average of the model.
-
-A worker that comes later runs the same script, but has not seen the steps before. Plain values, networks and whatever
-has a `state_dict` go along with the state. What is neither (a file, a logger) each worker has for itself.
-"""
+"""Warns about attributes of the user's Trainer, module and callback classes that change but are not saved."""
 
 from __future__ import annotations
 
 import dis
 import functools
-from collections.abc import Callable, Iterator, Mapping
-from types import FunctionType
+from collections.abc import Callable, Collection, Mapping
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import torch
 
-from reknit.worker.state.tracked import Stateful
-from reknit.worker.training.script import value_snapshot
-from reknit.worker.training.script.resolve_objects import Variable, is_a_librarys
+from reknit.runtime.wording import some
+from reknit.worker.process import script_misuse
+from reknit.worker.process.object_walker import is_user_class
+from reknit.worker.state.tracked import Tracked
+from reknit.worker.training.untracked_state import MAX_NAMES, ChangeDetector, is_check_due, warn_not_restored
 
 
-class OwnAttributes:
-    """Takes and gives back these attributes. Made where the script comes to its first step.
+class AttributeCheck:
+    """Names the attributes of user classes that change during training and are in no saved state.
+
+    The Trainers track this object as ``own``. Earlier versions saved the attributes themselves under that name, so
+    their checkpoints still load, with a warning.
 
     Args:
-        objects: gives name -> object that may be of a class of the user's.
-        known: ids of what travels by itself.
+        objects: Returns the objects to check, by name. Instances of a library's classes are skipped.
+        saved_names: Returns the keys of the state that an object saves through its framework's API.
+        tracked: The tracked objects.
+        hint: Tells the user how to save an attribute with this framework.
     """
 
-    def __init__(self, objects: Callable[[], Mapping[str, Any]], known: set[int]) -> None:
-        self._objects, self._known = objects, known
-        # a dataset that a module keeps is the same on each worker: only what has changed since need travel
-        self._first = {one.path: value_snapshot.mark(one.get()) for one in self._attributes()}
+    def __init__(
+        self,
+        objects: Callable[[], Mapping[str, Any]],
+        saved_names: Callable[[Any], Collection[str]],
+        tracked: Tracked,
+        hint: str,
+    ) -> None:
+        self._objects, self._saved_names, self._tracked, self._hint = objects, saved_names, tracked, hint
+        self._detector: ChangeDetector | None = None
+        self._steps = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return path -> value, as it can travel."""
-        found: dict[str, Any] = {}
-        for one in self._attributes():
-            value = one.get()
-            if isinstance(value, Stateful):
-                found[one.path] = {"state": dict(value.state_dict())}
-            elif self._first.get(one.path) != value_snapshot.mark(value):
-                coded = value_snapshot.encode(value, one.path)
-                found |= {one.path: coded} if coded is not None else {}
-        return found
+        """Return an empty state."""
+        return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Put them in place; what is only made later, at a callback's first event say, comes too."""
-        here = {one.path: one for one in self._attributes()}
-        objects = self._objects()
-        for path, coded in state.items():
-            name, _, attribute = path.rpartition(".")
-            if isinstance(coded, dict):
-                if path in here:
-                    here[path].get().load_state_dict(coded["state"])
-            elif name in objects:
-                value_snapshot.put(Variable(path, objects[name], attribute), value_snapshot.decoded(coded))
+        """Warn about the attributes in a checkpoint of an earlier version."""
+        warn_not_restored(state.keys())
 
-    def _attributes(self) -> Iterator[Variable]:
-        for name, holder in self._objects().items():
-            if is_a_librarys(type(holder)):
-                continue
-            librarys = set_by_library(holder.__class__)
-            for attribute, value in list(vars(holder).items()):
-                if attribute not in librarys and not self._travels(value):
-                    yield Variable(f"{name}.{attribute}", holder, attribute)
+    def before_step(self) -> None:
+        """Record the attributes before this worker's first step, and compare them before some of the later steps."""
+        if self._detector is None:
+            self._detector = ChangeDetector(self._attributes(), self._tracked)
+        elif is_check_due(self._steps):
+            self.check()
+        self._steps += 1
 
-    def _travels(self, value: Any) -> bool:
-        if isinstance(value, torch.nn.Module):
-            return all(id(tensor) in self._known for tensor in (*value.parameters(), *value.buffers()))
-        return id(value) in self._known
+    def check(self) -> None:
+        """Print a warning if attributes have changed that no earlier warning has named."""
+        if self._detector is None:
+            return
+        saved = [f"{name}.{key}." for name, one in self._user_objects().items() for key in self._saved_names(one)]
+        # A private attribute is usually saved under its name without the underscore.
+        saved += ["._".join(prefix.split(".", 1)) for prefix in saved]
+        changed = self._detector.compare(self._attributes())
+        if names := [path for path in changed if not f"{path}.".startswith(tuple(saved))]:
+            listed = some(names, MAX_NAMES)
+            script_misuse.tell(
+                f"attributes {listed}",
+                f"these attributes change during training, but no saved state has their names: {listed}. Joining "
+                "workers and resumed runs start with their initial values. If the results depend on them, "
+                f"{self._hint}",
+            )
+
+    def _user_objects(self) -> dict[str, Any]:
+        return {name: one for name, one in self._objects().items() if is_user_class(type(one))}
+
+    def _attributes(self) -> dict[str, SimpleNamespace]:
+        found = {}
+        for name, one in self._user_objects().items():
+            inherited = _library_attributes(one.__class__)
+            found[name] = SimpleNamespace(**{key: value for key, value in vars(one).items() if key not in inherited})
+        return found
+
+
+def named_callbacks(callbacks: Collection[Any]) -> dict[str, Any]:
+    """Return callbacks by the name of their class. Further instances of a class get a number."""
+    found: dict[str, Any] = {}
+    for position, callback in enumerate(callbacks):
+        name = type(callback).__name__
+        found[f"{name}#{position}" if name in found else name] = callback
+    return found
+
+
+def state_keys(state: Any) -> list[str]:
+    """Return the first component of each key of a state dictionary. Other kinds of state have no keys."""
+    return [str(key).partition(".")[0] for key in state] if isinstance(state, Mapping) else []
 
 
 @functools.cache
-def set_by_library(kind: type) -> frozenset[str]:
-    """Names of the attributes that the classes above the user's own give their objects."""
+def _library_attributes(kind: type) -> frozenset[str]:
+    """Return the names of the attributes that the library's base classes of a user class assign."""
     methods = [
         method
         for base in kind.__mro__
-        if base is not object and is_a_librarys(base)
+        if not is_user_class(base)
         for method in vars(base).values()
         if isinstance(method, FunctionType)
     ]
-    modules = vars(torch.nn.Module()) if issubclass(kind, torch.nn.Module) else ()  # it sets them past `__setattr__`
+    modules = vars(torch.nn.Module()) if issubclass(kind, torch.nn.Module) else ()  # It bypasses `__setattr__`.
     return frozenset(modules) | {
         instruction.argval
         for method in methods

@@ -27,8 +27,3 @@ def refuse(step: int, key: str, text: str, *, hint: str) -> None:
     if step < EARLY:
         raise UnsupportedInRingMode(text, hint=hint)
     tell(key, f"{text}; {hint}")
-
-
-def spare(key: str) -> None:
-    """What `tell` would say of this does not hold here: a framework's loop has been taken care of otherwise."""
-    _said.add(key)

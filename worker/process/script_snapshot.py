@@ -29,7 +29,6 @@ from reknit.runtime.errors import WireError
 
 _LARGEST = 4 << 20
 """Bytes of a module from which on it is data rather than a script."""
-_as_run: dict[str, bytes] = {}
 _OURS = tuple(Path(folder).resolve() for name in ("reknit", "reknit.worker") for folder in sys.modules[name].__path__)
 
 
@@ -74,16 +73,10 @@ def use(file: Path) -> tuple[str, ...]:
     except (OSError, WireError):
         return ()
     changed = {name: text for name, text in texts.items() if _now(name) != text}
-    _as_run.update(changed)
     if changed:
         sys.meta_path.insert(0, _Finder(changed))
         io.open_code = _opener(io.open_code, changed)  # type: ignore[assignment] # by which runpy reads a script
     return tuple(changed)
-
-
-def as_run(file: str) -> bytes | None:
-    """Text of a file that has changed, as this process runs it; None: as it is."""
-    return _as_run.get(file)
 
 
 def _now(file: str) -> bytes | None:

@@ -18,9 +18,10 @@ from types import FrameType
 from typing import Any
 
 from reknit.events import Stall
+from reknit.runtime import _torch_compat
 from reknit.worker.process.script_runner import is_launcher_frame
 
-from . import _compat, channel
+from . import channel
 
 _INTERVAL = 0.25  # Seconds between two reports.
 _STACK_DEPTH = 25
@@ -93,7 +94,7 @@ class ProgressReporter:
         if (initializing or initialized) and not self._selected:
             self._selected = True
             channel.send(self._agent, channel.Select("restart", "called torch.distributed.init_process_group()"))
-        activity = initializing, _compat.collective_counters() if initialized else []
+        activity = initializing, _torch_compat.collective_counters() if initialized else []
         active = activity != self._activity
         if active:
             self._activity, self._active_at, self._pending = activity, now, None
@@ -107,7 +108,7 @@ class ProgressReporter:
         if initializing:
             return Stall(seconds=seconds, collective="init_process_group", initializing=True)
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
-            self._pending = (_compat.oldest_pending_collective() if initialized else None) or ("", "")
+            self._pending = (_torch_compat.oldest_pending_collective() if initialized else None) or ("", "")
         return Stall(seconds=seconds, collective=self._pending[0], shapes=self._pending[1])
 
     def _check_started_up(self, now: float, *, active: bool) -> None:

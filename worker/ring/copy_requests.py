@@ -19,7 +19,7 @@ class StateCopy:
     layout: bytes  # encoded layout (worker.state)
     memory: memoryview  # the flat state
     ledger: bytes  # records not known to be stored (`Pending.export`)
-    script: bytes = b""  # variables of the script's own (`OwnVariables.export`)
+    script: bytes = b""  # The serialized position in a stream.
 
 
 @dataclasses.dataclass(slots=True, eq=False)

@@ -23,6 +23,7 @@ import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_named
 from reknit.checkpoint.tensor_layout import Layout
+from reknit.runtime import _torch_compat
 
 from .serialization import capture
 from .tracked import Tracked
@@ -248,7 +249,7 @@ class Watch:
 
     def _counted(self) -> list[tuple[int, int]]:
         # autograd's own count of changes in place, and whether a parameter got other memory
-        return [(p._version, p.data_ptr()) for p in self._weights.parameters]  # noqa: SLF001
+        return [(_torch_compat.tensor_version(p), p.data_ptr()) for p in self._weights.parameters]
 
     def _run(self) -> None:
         while True:

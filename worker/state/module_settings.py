@@ -16,6 +16,9 @@ from typing import Any
 
 import torch
 
+from reknit.runtime import _torch_compat
+from reknit.worker.process import script_misuse
+
 _EACH_MODULES = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 
@@ -78,6 +81,11 @@ class ModuleSettings:
 
     def take(self, changed: Mapping[str, Mapping[str, Iterable[Any]]]) -> None:
         """Have the settings that the run has, but where this script began otherwise: that is so on purpose."""
+        for name in changed.keys() - dict(self._named()).keys():  # Earlier versions also saved untracked modules.
+            settings = ", ".join(changed[name])
+            script_misuse.tell(
+                f"settings {name}", f"{name} is not tracked, so its settings are not restored: {settings}"
+            )
         for name, module in self._named():
             theirs = {key: tuple(both) for key, both in changed.get(name, {}).items()}
             for key in {*theirs, *_settings(module)}:
@@ -109,8 +117,7 @@ class ModuleSettings:
         if key == "training" or _is_torchs(module):
             return True
         kept = any(isinstance(value, torch.Tensor) for value in vars(module).values()) or any(
-            f"{name}.{buffer}" in self._caches
-            for buffer in module._buffers  # noqa: SLF001 - as in `tracked`
+            f"{name}.{buffer}" in self._caches for buffer in _torch_compat.own_buffers(module)
         )
         return not kept and (name, key) not in self._forwards
 

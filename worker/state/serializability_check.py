@@ -11,11 +11,13 @@ import time
 from collections.abc import Callable, Iterable
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor
 from reknit.runtime.errors import StateError
+from reknit.worker.process.object_walker import walk
 
 from .tracked import Stateful, Tracked
 
@@ -103,13 +105,11 @@ class Inspection:
 
 
 def belongs(one: object, others: Iterable[object]) -> bool:
-    """True if it is tracked, or kept by something that is: a wrapper answers for what it wraps."""
-    held = list(others)
-    for _ in range(3):
-        if any(other is one for other in held):
-            return True
-        held = [value for other in held for value in getattr(other, "__dict__", {}).values()]
-    return False
+    """Return whether an object is tracked, or is held by a tracked object that is expected to save it."""
+    # A scheduler refers to its optimizer, but does not save it.
+    skipped = (torch.Tensor, torch.nn.Module, *([LRScheduler] if isinstance(one, torch.optim.Optimizer) else []))
+    roots = {str(number): other for number, other in enumerate(others)}
+    return any(value is one for _, _, value in walk(roots, 4, lambda held: not isinstance(held, skipped)))
 
 
 def _form(other: Stateful) -> tuple[int, ...]:

@@ -5,8 +5,6 @@ write(captured, memory)                         # any thread, while no tensor ch
 load(tracked, captured.layout, memory)          # on another worker, or after a restart
 """
 
-# ruff: noqa: SLF001 - buffers are replaced where torch keeps them: Module has no public way for it
-
 from __future__ import annotations
 
 import dataclasses
@@ -21,8 +19,9 @@ import xxhash
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, dtype_named, size_of
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
-from reknit.runtime import msgpack_codec
+from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, WireError
+from reknit.worker.process import script_misuse
 
 from .optimizer_metadata import alike, check_order, load_object, regroup
 from .tracked import OURS, Place, Tracked, signature_line
@@ -132,8 +131,10 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
 
     here = set(tracked.objects)
     held = set(objects) - (OURS - here)
-    if held | tracked.found != here | tracked.found:
+    if not here - tracked.optional <= held <= here:
         raise StateError(f"the state holds {sorted(held)}, tracked here are {sorted(here)}")
+    for name in sorted(here - held - OURS):
+        script_misuse.tell(f"absent {name}", f"the checkpoint does not contain {name}, which keeps its initial values")
     values = {name: decode(objects[name], fresh) for name in tracked.objects if name in held}
     places = {place.name: place for place in tracked.places()}
     _check_places(places, saved, layout)
@@ -234,7 +235,7 @@ def _flat(memory: Memory, size: int) -> torch.Tensor | None:
 def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
     if targets:
         with torch.no_grad():
-            torch._foreach_copy_(targets, sources)
+            _torch_compat.copy_all(targets, sources)
 
 
 def _read(flat: torch.Tensor | None, entry: Entry) -> torch.Tensor:
@@ -297,9 +298,11 @@ def _load_places(
             here.copy_(fresh(number))
             filled[number] = here
         elif number is None:
-            place.module._buffers[place.attribute] = None
+            _torch_compat.own_buffers(place.module)[place.attribute] = None
         else:
-            place.module._buffers[place.attribute] = filled[number] = _buffer(here, number, fresh, filled, taken)
+            _torch_compat.own_buffers(place.module)[place.attribute] = filled[number] = _buffer(
+                here, number, fresh, filled, taken
+            )
 
 
 def _buffer(

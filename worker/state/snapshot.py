@@ -117,7 +117,7 @@ class Snapshot:
     generation: int  # of the world in which it was taken
     layout: Layout  # where the tensors lie in the flat state
     memory: memoryview  # the flat state
-    script: bytes = b""  # variables of the script's own, for a checkpoint
+    script: bytes = b""  # The serialized position in a stream.
     seconds: float = 0.0  # that it took from the training: processor time of the copy, and what else is added
 
 

@@ -4,8 +4,6 @@ Module tensors are found through `_parameters` and `_buffers` of every submodule
 buffers that forward assigned anew are there too; a tensor that hangs in several places is one.
 """
 
-# ruff: noqa: SLF001 - the public iterators of Module leave out what registered None and what is not persistent
-
 from __future__ import annotations
 
 import dataclasses
@@ -14,15 +12,17 @@ import fnmatch
 import functools
 import itertools
 import operator
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, Literal, Protocol, runtime_checkable
 
 import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 
 from .module_settings import ModuleSettings
+from .values import Values
 
 Kind = Literal["parameter", "buffer", "transient"]
 """transient: a buffer that `Module.state_dict()` leaves out (persistent=False)."""
@@ -89,7 +89,6 @@ class Built:
     groups: dict[str, list[list[str]]]  # as `Tracked.groups`
 
 
-_MODULES, _PARAMETERS = operator.attrgetter("_modules"), operator.attrgetter("_parameters")
 _VALUES = operator.methodcaller("values")
 ROUNDS = "reknit_rounds"
 """By which steps of several rounds are tracked, where there are any."""
@@ -107,8 +106,7 @@ class Tracked:
         self.objects: dict[str, object] = {}
         self.modules: dict[str, torch.nn.Module] = {}  # those of them that are modules
         self.others: dict[str, Stateful] = {}  # all that are none
-        # names of objects that the script has not tracked itself (`worker/training/script/untracked_trainers.py`)
-        self.found: set[str] = set()
+        self.optional: set[str] = set()  # Names of objects that a checkpoint may lack.
         self.caches: set[str] = set()  # names of buffers that are none of the state: see `buffers`
         # why nobody could go on from this state, though all of it can travel; empty if there is nothing
         self.obstacle = ""
@@ -119,10 +117,8 @@ class Tracked:
         self._kept: list[object] = []
         self._ever: dict[int, object] = {}
         self._structure = 0
-        # modules of the script that are not tracked: their settings belong to the state all the same
-        self.helpers: dict[str, torch.nn.Module] = {}
         # plain values on modules that the script changes in mid run
-        self.settings = ModuleSettings(lambda: {**self.modules, **self.helpers}, self.structure, self.caches)
+        self.settings = ModuleSettings(lambda: self.modules, self.structure, self.caches)
         self.add(**objects)
 
     def add(self, **objects: object) -> None:
@@ -137,9 +133,11 @@ class Tracked:
             if not isinstance(value, torch.nn.Module) and not isinstance(value, Stateful):
                 raise StateError(
                     f"{name} is a {type(value).__name__} without state_dict() and load_state_dict()",
-                    hint="track modules, optimizers, schedulers, or an object of yours with these two methods",
+                    hint="track modules, optimizers, schedulers, or an object of yours with these two methods; "
+                    f"wrap plain values in reknit.Values({name}=…)",
                 )
         self.objects.update(objects)
+        self.optional |= {name for name, value in objects.items() if isinstance(value, Values)}
         self.modules = {name: x for name, x in self.objects.items() if isinstance(x, torch.nn.Module)}
         rest = {name: x for name, x in self.objects.items() if name not in self.modules}
         self.others = {name: x for name, x in rest.items() if isinstance(x, Stateful)}
@@ -189,13 +187,17 @@ class Tracked:
 
     def _held(self) -> Iterator[object]:
         """What hangs in the modules; without a loop in Python, for it is looked at several times in each step."""
-        held = itertools.chain(map(_MODULES, self._walked), map(_PARAMETERS, self._walked))
+        held = itertools.chain(
+            map(_torch_compat.own_modules, self._walked), map(_torch_compat.own_parameters, self._walked)
+        )
         return itertools.chain.from_iterable(map(_VALUES, held))
 
     def buffer_count(self) -> int:
         """How many buffers all modules have."""
         self.structure()
-        return sum(buffer is not None for module in self._walked for buffer in module._buffers.values())
+        return sum(
+            buffer is not None for module in self._walked for buffer in _torch_compat.own_buffers(module).values()
+        )
 
     def submodules(self) -> dict[str, torch.nn.Module]:
         """All modules by name, those inside of others too."""
@@ -213,11 +215,11 @@ class Tracked:
             for path, module in root.named_modules()
         ]
         for prefix, module in owners:
-            for attribute, parameter in module._parameters.items():
+            for attribute, parameter in _torch_compat.own_parameters(module).items():
                 yield Place(f"{prefix}.{attribute}", "parameter", module, attribute, parameter)
         for prefix, module in owners:
-            for attribute, buffer in module._buffers.items():
-                kind: Kind = "transient" if attribute in module._non_persistent_buffers_set else "buffer"
+            for attribute, buffer in _torch_compat.own_buffers(module).items():
+                kind: Kind = "buffer" if _torch_compat.is_persistent(module, attribute) else "transient"
                 yield Place(f"{prefix}.{attribute}", kind, module, attribute, buffer)
 
     def parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
@@ -259,17 +261,8 @@ class Tracked:
                 lines.append(signature_line(place.name, place.tensor))
         return tuple(lines)
 
-    def begin(self, seen: Mapping[str, object] = {}) -> None:
-        """The script has made everything: its steps begin.
-
-        `seen`: its variables; modules among them that are not tracked (losses, augmentations) have settings too.
-        """
-        known = {id(part) for module in self.modules.values() for part in module.modules()}
-        self.helpers = {
-            f"the script's {name}": value
-            for name, value in seen.items()
-            if isinstance(value, torch.nn.Module) and id(value) not in known
-        }
+    def begin(self) -> None:
+        """Record what the script has built before its first step."""
         self.built = Built({name: p.requires_grad for name, p in self.parameters()}, self.groups())
         self.settings.begin()
 

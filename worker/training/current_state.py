@@ -15,6 +15,7 @@ import torch
 from reknit.checkpoint.manifest import last_checkpoint_id, measured_checkpoint_id
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.events import CheckpointRestored, Range, WorkerCaughtUp
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import RefusedByJob, StateError
 from reknit.worker.collective.resend_result import Committed
 from reknit.worker.data.batches import Batches
@@ -60,7 +61,7 @@ class Replica:
         *,
         chaos: Chaos,
         say: Callable[[str], None],
-        script: Callable[[], bytes],  # gives the variables of the script's own, for a checkpoint
+        script: Callable[[], bytes],  # Returns the serialized position in a stream.
         ledger: Callable[[], Pending],  # what is known of committed steps
         restored: Callable[[], CheckpointRestored | None],  # what the job's log says last of that
     ) -> None:
@@ -133,7 +134,9 @@ class Replica:
 
     def _count(self) -> _Versions:
         named = self._tracked.parameters(), self._tracked.buffers()
-        parameters, buffers = ({id(tensor): tensor._version for _, tensor in some} for some in named)  # noqa: SLF001 - as in `digest`
+        parameters, buffers = (
+            {id(tensor): _torch_compat.tensor_version(tensor) for _, tensor in some} for some in named
+        )
         return parameters, buffers
 
     def apply(self, step: int, result: Result, rounds: GradientSum | None = None) -> Summary:
@@ -302,7 +305,7 @@ class Replica:
         self.position, self.chain = self.origin.restore(self.position, ledger)
 
     def copy_for_learners(self, step: int, ledger: Pending, script: Callable[[], bytes]) -> None:
-        """Copy the state before `step` for those that wait for it; `script` gives variables of the script's."""
+        """Copy the state before `step` for those that wait for it; `script` returns the position in a stream."""
         self._flat.restore_buffers()
         self.saving.copy_for_learners(step, self.chain, self._shared.generation, ledger.export(), script)
 

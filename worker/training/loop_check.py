@@ -4,8 +4,6 @@ Each of them leaves the process well and the weights wrong: gradients that no op
 replaces, gradients that this worker alone has, losses that have nothing to do with what is tracked.
 """
 
-# ruff: noqa: SLF001 - version counters have no public name
-
 from __future__ import annotations
 
 import weakref
@@ -13,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.state.tracked import Tracked
@@ -95,7 +94,7 @@ class LoopCheck:
             zero(optimizer, set_to_none)
             check = ours()
             if check is not None:
-                check._zeroes(optimizer)
+                check._zeroes(optimizer)  # noqa: SLF001 - It is this class.
 
         vars(optimizer)["zero_grad"] = zero_grad
 
@@ -184,7 +183,9 @@ class LoopCheck:
         self._skips = not finite
         self._nobody = not summary.taken and not logged
         early = step < script_misuse.EARLY
-        self._versions = [p._version for p in self._flat.parameters] if early or self._nobody else []
+        self._versions = (
+            [_torch_compat.tensor_version(p) for p in self._flat.parameters] if early or self._nobody else []
+        )
         if early and summary.loss is not None and all(p.grad is None for p in self._flat.parameters):
             script_misuse.refuse(
                 step,
@@ -196,7 +197,9 @@ class LoopCheck:
 
     def left(self, step: int) -> None:
         """The script wants the next step: refuse, early in a run, that the gradient of this one was not used."""
-        changed = bool(self._versions) and self._versions != [p._version for p in self._flat.parameters]
+        changed = bool(self._versions) and self._versions != [
+            _torch_compat.tensor_version(p) for p in self._flat.parameters
+        ]
         if self._nobody:
             if changed:
                 script_misuse.refuse(
@@ -237,4 +240,4 @@ def _some_gradient(parameters: Iterable[torch.Tensor]) -> torch.Tensor | None:
 
 
 def _version(gradient: torch.Tensor | None) -> int:
-    return -1 if gradient is None else gradient._version
+    return -1 if gradient is None else _torch_compat.tensor_version(gradient)

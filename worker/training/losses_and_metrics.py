@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import torch
 
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
 from reknit.worker.collective.means import Sums
 
@@ -129,7 +130,7 @@ def is_a_sum(loss: torch.Tensor) -> bool:
         node = todo.pop() if todo else None
         if node is None:
             return False
-        if getattr(node, "_saved_reduction", None) == _SUM:
+        if _torch_compat.loss_reduction(node) == _SUM:
             return True
         if type(node).__name__ in {"AddBackward0", "SubBackward0"}:
             todo += [before for before, _ in node.next_functions]

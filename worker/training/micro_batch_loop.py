@@ -104,17 +104,13 @@ class Slots:
             self._flat.drop_gradients()
         return all(parameter.grad is None for parameter in self._flat.parameters)
 
-    def end(self, step: Step, number: int, slot: int, *, told: bool = False, caught: str = "") -> int:
+    def end(self, step: Step, number: int, slot: int, *, caught: str = "") -> None:
         """The script is done with the slot.
 
         Args:
             step: that the script is in.
             number: of the step that the slot belongs to.
-            told: the digest of its gradient is asked for.
             caught: the error that the script has caught, so that nothing came of the slot.
-
-        Returns:
-            The digest of its gradient if it is to be `told`, else 0.
         """
         said = step.end_slot()
         self._flat.check_unchanged()
@@ -126,7 +122,6 @@ class Slots:
         proof = gradient_digest(self._flat.shape, buffer) if slot == self._shared.proof_slot(number) else 0
         if caught or (self._digested and self._shared.looks_at(number, slot)):
             self._compare(number, slot, gradient_digest(self._flat.shape, buffer), caught)
-        digest = gradient_digest(self._flat.shape, buffer) if told else 0
         metrics = {**said.metrics, **self._measured(buffer, said)} if self._accumulation.measures else said.metrics
         ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
         goes_on = not ends and self._accumulation.goes_on(number)
@@ -136,7 +131,6 @@ class Slots:
         )
         self._arrivals.handed_in()
         self.slot, self.samples = -1, ()
-        return digest
 
     def _measured(self, buffer: Buffer, said: Said) -> Sums:
         """How large the gradient of a slot is that has taken part."""

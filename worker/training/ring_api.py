@@ -66,7 +66,8 @@ class Ring:
 
         Args:
             objects: modules, and anything with `state_dict` and `load_state_dict` (optimizers, schedulers, …). The
-                gradients of all parameters of the modules that require one are reduced.
+                gradients of all parameters of the modules that require one are reduced. Wrap counters and other plain
+                values in `reknit.Values`.
 
         Raises:
             StateError: an object has no state that can travel, or its name is taken.

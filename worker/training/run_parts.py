@@ -21,7 +21,6 @@ from reknit.sampling.sample_order import Course
 from reknit.worker.collective.choice import Choice
 from reknit.worker.data import script_random_generators
 from reknit.worker.data.batches import Batches, Collate
-from reknit.worker.data.variables_in_scope import variables
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import Left
 from reknit.worker.ring.event_sink import Outlet
@@ -31,7 +30,7 @@ from reknit.worker.ring.step_timeline import Timeline
 from reknit.worker.ring.thread_exchange import Exchange
 from reknit.worker.state.tracked import ROUNDS, Tracked
 
-from .checkpoint import initial_weights
+from . import untracked_state
 from .current_state import Replica
 from .evaluation.evaluation import Evaluations, Measure, Place
 from .evaluation.hang_watchdog import end_process
@@ -46,11 +45,8 @@ from .loop_check import LoopCheck
 from .micro_batch_loop import Slots
 from .nan_samples import Alarm
 from .order_report import Orders
-from .script import untracked_trainers
-from .script.transfer_untracked_variables import OwnVariables
-from .script.value_snapshot import place
 from .step_api import Step
-from .stream_position_state import with_position
+from .stream_position_state import position_bytes
 
 _log = log.get("overlap")
 
@@ -91,17 +87,17 @@ class Parts:
         self.broken_off = self.over = False
         self._beats = -1  # heartbeats that were due: the first is sent
         self.done = 0  # steps whose result the script has taken
-        seen = variables(sys._getframe().f_back)  # noqa: SLF001
-        strangers = untracked_trainers.track(tracked, seen, sys._getframe().f_back)  # noqa: SLF001
+        seen = untracked_state.script_variables(sys._getframe())  # noqa: SLF001
+        strangers = untracked_state.check_optimizers(tracked, seen)
         self.accumulation = accumulation or Accumulation(self.course.slots)
         self.accumulation.steer([x for x in tracked.others.values() if isinstance(x, torch.optim.Optimizer)])
         if self.accumulation.terms:
             tracked.add(**{ROUNDS: self.accumulation})
-            tracked.found.add(ROUNDS)  # a checkpoint may be without it
+            tracked.optional.add(ROUNDS)  # a checkpoint may be without it
         tracked.prime()
-        tracked.begin(seen)
-        if context.init_from:
-            initial_weights.refuse_copies(tracked, seen)
+        tracked.begin()
+        if context.init_from and (modules := untracked_state.untracked_modules(tracked, seen)):
+            say(f"--init-from does not change modules that are not tracked: {', '.join(modules)}")
         self._flat = Flat(tracked, slots=self.course.slots, cached=self.course.slots + 8)
         transport = Choice(context.transport, [p for _, p in tracked.trained()])
         self.shared = Exchange(context, outlet, self.course, transport.fitting(self._flat.shape))
@@ -117,12 +113,6 @@ class Parts:
             say if context.overlap == "on" else _log.debug,  # who did not ask for it need not read of it
         )
         self._chaos = Chaos(context.worker, tracked, allowed=context.chaos)
-        self.own = OwnVariables(
-            {"dataset": batches.dataset, "collate": batches.collate, **tracked.submodules()},
-            lambda: {place(tensor): (name, tensor) for name, tensor in (*tracked.parameters(), *tracked.buffers())},
-            self.shared.refuse,
-            sys._getframe().f_back,  # noqa: SLF001
-        )
         self.replica = Replica(
             self.shared,
             tracked,
@@ -130,7 +120,7 @@ class Parts:
             self._flat,
             chaos=self._chaos,
             say=self._say_once,
-            script=lambda: with_position(batches, self.own.export_before()),
+            script=lambda: position_bytes(batches),
             ledger=lambda: self._engine.ledger,
             restored=self._restored,
         )
@@ -195,7 +185,6 @@ class Parts:
         self.check.close()
         self.accumulation.close()
         self.timeline.close()
-        self.own.close()
         self.replica.inspection.close()
         self._arrivals.close()
         self.replica.saving.close(0.0)

@@ -10,7 +10,6 @@ import functools
 import sys
 import time
 from collections.abc import Generator, Iterator
-from types import FrameType
 from typing import Any, assert_never
 
 from reknit.runtime.errors import UsageError
@@ -37,18 +36,23 @@ from reknit.worker.ring.tasks import (
 from reknit.worker.state.optimizer_metadata import added_already
 
 from .closure_reevaluation import further_pass
+from .exception_listener import ErrorListener
 from .leave_loop import Ending
 from .run_parts import Parts
-from .script import micro_batch_changes
-from .script.exception_listener import ErrorListener
 from .step_api import Step
-from .stream_position_state import take_position, with_position
+from .stream_position_state import position_bytes, take_position
+from .untracked_state import UntrackedVariables, is_check_due, script_variables, warn_not_restored
+
+
+def _script_variables() -> dict[str, Any]:
+    return script_variables(sys._getframe())  # noqa: SLF001 - It is documented.
 
 
 class Run(Parts):
     """The loop over the steps, as the main thread goes through it."""
 
     _brought: StateCopy | None = None  # a state that was received before the script had begun the step
+    _untracked: UntrackedVariables  # Set when the script asks for its first step.
 
     @functools.cached_property
     def ending(self) -> Ending:
@@ -60,23 +64,18 @@ class Run(Parts):
     def steps(self) -> Iterator[Step]:
         """See `Ring.steps`."""
         shared = self.shared
-        self.own.begin(sys._getframe().f_back)  # noqa: SLF001 - the script's
+        self._untracked = UntrackedVariables(_script_variables(), self._tracked)
         entered = self.take(None)
         if not isinstance(entered, Begin):
             raise AssertionError(f"a run begins with {entered}")  # noqa: TRY004 - a bug here, not a wrong argument
         slots = self.slots
         slots.step = shared.since = entered.step
-        looks = 2
+        looks, steps_done = 2, 0
         while slots.step < shared.total:
             sigterm.keep()
-            if looks or slots.differs or shared.weights.otherwise:
-                self.own.look(sys._getframe().f_back)  # noqa: SLF001
+            if is_check_due(steps_done) or slots.differs or shared.weights.otherwise:
+                self._untracked.check(_script_variables(), entered.step)
                 self._refuse_if_it_differs()
-            if looks == 1 and (stuck := self.own.stuck()):
-                self._say_once(
-                    f"{stuck} changes with each step and is not tracked: workers that come later, and resumed "
-                    "runs, begin with another one. Give it to ring.track"
-                )
             self.replica.begin(slots.step)
             if looks:  # at the beginning, and when the script has gone through a step
                 looks -= 1
@@ -95,6 +94,8 @@ class Run(Parts):
             step.check_finished()
             self.check.left(step.index)
             slots.step = step.index + 1
+            steps_done += 1
+        self._untracked.check(_script_variables(), entered.step)
         self._refuse_if_it_differs()
         self.current = None
         self.ending.after_last_step()
@@ -107,7 +108,7 @@ class Run(Parts):
     def _refuse_if_it_differs(self) -> None:
         """This worker is known to compute other bits, and its script has gone through a step since; raises if so."""
         if self.slots.differs:
-            self.slots.refuse(self.own.changing())
+            self.slots.refuse(self._untracked.names())
 
     def work_on(self, step: Step) -> Generator[Any]:
         """Compute slots as they are handed out until the step's result is there; yields micro-batches."""
@@ -127,7 +128,7 @@ class Run(Parts):
             step.passes += 1
             self.batches.settle(step.index, step.passes)
             return
-        self._enter(step, sys._getframe().f_back)  # noqa: SLF001 - the script's
+        self._enter(step)
         while not step.complete:
             match self.take(step):
                 case Compute(number, slot, orphan):
@@ -139,7 +140,7 @@ class Run(Parts):
                     yield from self._hand_out_apart(step, number, slot)
                     self.slots.end_audit(step, number, slot)
                 case Apply(number, result):
-                    yield from self._complete(step, number, result)
+                    self._apply(step, number, result)
                 case Begin(number):
                     self._jump(step, number)
                 case Done():
@@ -147,7 +148,7 @@ class Run(Parts):
                 case never:
                     assert_never(never)
 
-    def _enter(self, step: Step, frame: FrameType | None) -> None:
+    def _enter(self, step: Step) -> None:
         """The script has come to the loop over the micro-batches."""
         if self.accumulation.done:
             step.index = self.replica.position
@@ -157,22 +158,13 @@ class Run(Parts):
             self.replica.put_back(self._brought)
         self._brought = None
         self.replica.enter(step.index)
-        self.own.enter(step, frame)
         self.timeline.mark("step.script")
-
-    def _complete(self, step: Step, number: int, result: Result) -> Generator[Any]:
-        """The step's result is there."""
-        first = self.done == 0 or self.batches.ends_epoch(number - 1)
-        to_be_had = number == step.index and self.batches.auditable(number)
-        if step.given == 0 and to_be_had and self.own.wants_batch(number, first=first):
-            yield from self._once_more(step, number, 0)
-        self._apply(step, number, result)
 
     def _compute(self, step: Step, number: int, slot: int, *, orphan: bool) -> Generator[Any]:
         began = time.monotonic()
         yield from self._hand_out(step, number, slot)
         caught = ""
-        if self.slots.left_out(step) and self._bus is not None and self.own.goes_on:
+        if self.slots.left_out(step) and self._bus is not None:
             # for a reason that all workers share, or is it this one's?
             with ErrorListener(sys._getframe().f_back) as listener:  # noqa: SLF001 - the script's
                 yield from self._hand_out(step, number, slot, again=True)
@@ -182,12 +174,7 @@ class Run(Parts):
                 script_misuse.tell(
                     "caught", "the script has caught an error in a micro-batch, which was computed once more"
                 )
-        doubted = self.own.changed(number)
-        digest = self.slots.end(step, number, slot, told=doubted, caught=caught)
-        if doubted and (yield from self._once_more(step, number, slot)) != digest:
-            names = self.own.batches.put_back()
-            if (yield from self._once_more(step, number, slot)) == digest:
-                micro_batch_changes.refuse(number, names)
+        self.slots.end(step, number, slot, caught=caught)
         seconds = time.monotonic() - began
         self._gauge.slot_took(seconds)
         if orphan:
@@ -199,7 +186,6 @@ class Run(Parts):
         batch = self.slots.begin(step, number, slot, again=again)
         self.timeline.fetched(slot)
         self.check.handed_out(number)
-        self.own.watch()
         try:
             if not self.slots.empty:
                 yield batch
@@ -216,11 +202,6 @@ class Run(Parts):
         if not self.slots.empty:
             yield batch
         self.timeline.computed()
-
-    def _once_more(self, step: Step, number: int, slot: int) -> Generator[Any, None, int]:
-        """Have a slot computed again whose gradient is not used; returns its digest."""
-        yield from self._hand_out_apart(step, number, slot)
-        return self.slots.end_apart(step, number, slot)
 
     def _jump(self, step: Step, number: int) -> None:
         """A state was received: that before another step, or before this one."""
@@ -254,12 +235,11 @@ class Run(Parts):
         self.check.applied(number, summary, logged=bool(whole.metrics), finite=not whole.nonfinite)
         self.shared.enter("user")
 
-    def _take_data(self, sent: bytes, step: int) -> bytes:
-        """The state before `step` has come, with where the run stands in its data, and variables of the script's."""
-        script = take_position(self.batches, sent, step)
+    def _take_data(self, sent: bytes, step: int) -> None:
+        """Restore the position in the data that came with the state before `step`."""
+        warn_not_restored(take_position(self.batches, sent, step))
         if self.batches.over():
             self.shared.run_out(step)
-        return script
 
     def take(self, step: Step | None) -> Compute | Rehearse | Audit | Apply | Begin | Done:
         """Next work for the loop; copies, loads and restores are done on the way. `Begin`: the state is that step's."""
@@ -275,20 +255,17 @@ class Run(Parts):
                     self._engine.come_back()
                 case Restore():
                     self.replica.restore(self._engine.ledger)
-                    self.own.restore(self._take_data(self.replica.origin.script, self.replica.position))
+                    self._take_data(self.replica.origin.script, self.replica.position)
                 case Load(copy):
-                    self.replica.load(copy, self._engine.ledger, self.own.changing())
-                    self.own.expect(self._take_data(copy.script, copy.step))
+                    self.replica.load(copy, self._engine.ledger, self._untracked.names())
+                    self._take_data(copy.script, copy.step)
                     if step is not None:
                         self.replica.begin(copy.step)
-                        self.own.take_over()
                     else:
                         self._brought = copy
                     return Begin(copy.step)
                 case Copy(number):
-                    self.replica.copy_for_learners(
-                        number, self._engine.ledger, lambda: with_position(self.batches, self.own.export())
-                    )
+                    self.replica.copy_for_learners(number, self._engine.ledger, lambda: position_bytes(self.batches))
                 case Verify(number):
                     self.replica.verify(number)
                 case Compute() | Rehearse() | Audit() | Apply() | Begin() | Done() as work:

@@ -28,7 +28,7 @@ class Restored:
     manifest: Manifest  # what the checkpoint says of itself
     layout: Layout  # where the tensors lie in `memory`
     memory: memoryview  # `layout.total` bytes
-    script: bytes = b""  # variables of the script's own
+    script: bytes = b""  # The position in a stream. Earlier versions also stored untracked variables here.
 
 
 def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | None = None) -> Restored:

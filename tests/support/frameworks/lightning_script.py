@@ -30,6 +30,12 @@ class Module(lightning.LightningModule):
         self.history = []
         self._scale = [1.0]
 
+    def get_extra_state(self):
+        return {"history": self.history, "scale": self._scale}
+
+    def set_extra_state(self, state):
+        self.history, self._scale = state["history"], state["scale"]
+
     def training_step(self, batch, batch_idx):
         logits = self.layers(batch[0])
         loss = torch.nn.functional.cross_entropy(logits, batch[1])
@@ -60,6 +66,12 @@ class Average(Callback):
     def on_train_batch_end(self, trainer, module, *_):
         self.model.update_parameters(module.layers)
 
+    def state_dict(self):
+        return {"model": self.model.state_dict()}
+
+    def load_state_dict(self, state):
+        self.model.load_state_dict(state["model"])
+
 
 lightning.seed_everything(0, verbose=False)
 x = torch.randn(62, 8)
@@ -79,7 +91,7 @@ module = Module()
 trainer.fit(module, DataLoader(data, batch_size=4, shuffle=True), DataLoader(data, batch_size=16))
 if trainer.is_global_zero:
     told = {
-        "model": module.state_dict(),
+        "model": module.layers.state_dict(),
         "average": average.model.state_dict(),
         "history": dict(enumerate(module.history)),
         "best": float(best.best_model_score),

@@ -20,6 +20,13 @@ class Counts(TrainerCallback):
     def __init__(self):
         self.steps, self.average, self.log = 0, None, None
 
+    def state_dict(self):
+        return {"steps": self.steps, "average": self.average.state_dict()}
+
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+        self.average.load_state_dict(state["average"])
+
     def on_train_begin(self, args, state, control, model=None, **_):
         self.average = torch.optim.swa_utils.AveragedModel(
             model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn()

@@ -17,7 +17,7 @@ from torch.optim.swa_utils import AveragedModel
 from reknit.checkpoint.formats.find_weight_files import weight_files
 from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.checkpoint.initial_weights import refuse_copies, take
+from reknit.worker.training.checkpoint.initial_weights import take
 from support.checkpoints import save
 
 
@@ -154,14 +154,3 @@ def test_tied_weights(tmp_path: Path) -> None:
     torch.save(weights | {"1.weight": torch.zeros(2, 2)}, tmp_path / "x.pt")
     with pytest.raises(ReknitError, match="tied to another parameter"):
         begin(tmp_path / "x.pt", model=model)
-
-
-def test_a_copy_that_nobody_tracks_is_named() -> None:
-    model = net(2)
-    tracked = Tracked(model=model, optimizer=torch.optim.Adam(model.parameters()))
-    fine = {"model": model, "all": list(model.parameters()), "x": torch.zeros(4, 3), "view": model[0].weight.detach()}
-    refuse_copies(tracked, fine)
-    masters = [copy.deepcopy(model).to(dtype) for dtype in (torch.float64, torch.bfloat16)]
-    for copied in (copy.deepcopy(model), [p.detach().clone() for p in model.parameters()], *masters):
-        with pytest.raises(UsageError, match=r"would leave reference\.0.* a copy of model\.0\.weight"):
-            refuse_copies(tracked, {**fine, "reference": copied})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import re
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,8 @@ from torch.utils.data import DataLoader, TensorDataset
 from reknit.config.child_process_env import WORKER
 from reknit.lightning import Trainer
 from reknit.runtime.errors import UsageError
-from reknit.worker.integrations.lightning import csv_writer
+from reknit.worker.integrations.lightning import _compat, csv_writer
+from reknit.worker.process import script_misuse
 
 
 def points(count: int, seed: int) -> TensorDataset:
@@ -173,6 +175,55 @@ def test_callbacks_save_stop_and_go_on(tmp_path: Path) -> None:
     assert (rest.global_step, rest.current_epoch) == (whole.global_step, whole.current_epoch)
     for here, there in zip(rest.model.parameters(), whole.model.parameters(), strict=True):
         assert torch.equal(here, there)
+
+
+def test_private_lightning_apis_exist(tmp_path: Path) -> None:
+    """The functions that assign a private attribute would not notice if Lightning renamed it."""
+    _compat.check_version()
+    trainer = lightning.Trainer(accelerator="cpu", logger=False, default_root_dir=tmp_path)
+    for owner, names in (
+        (trainer.fit_loop.epoch_loop, ("_batches_that_stepped", "_results")),
+        (trainer._logger_connector, ("_first_loop_iter", "_callback_metrics")),
+        (ModelCheckpoint(), ("_train_time_interval",)),
+        (CSVLogger(tmp_path), ("_version", "_experiment")),
+        (Module(), ("_current_fx_name",)),
+        (Module().seen, ("_defaults", "_reductions", "_computed", "_update_count")),
+    ):
+        assert set(names) <= set(vars(owner))
+
+
+class Forgetful(Callback):
+    def __init__(self) -> None:
+        self.lost_count, self._saved_count = 0, 0
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.lost_count += 1
+        self._saved_count += 1
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"saved_count": self._saved_count}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._saved_count = state["saved_count"]
+
+
+class WithHistory(Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.history: list[int] = []
+
+    def on_train_epoch_end(self) -> None:
+        super().on_train_epoch_end()
+        self.history.append(self.epochs)
+
+
+def test_attributes_that_are_not_saved_are_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(script_misuse, "_said", set())
+    trained(Trainer, tmp_path, WithHistory(), callbacks=[Forgetful()])
+    named = re.findall(r"\b(?:module|datamodule|Forgetful)\.\w+", capsys.readouterr().err)
+    assert named == ["Forgetful.lost_count", "module.history"]
 
 
 class Manual(Module):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,13 @@ import pytest
 import torch
 import transformers
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
+from transformers.trainer_callback import ExportableState
 
 from reknit.runtime.errors import UsageError
 from reknit.transformers import Trainer
+from reknit.worker.integrations.transformers import _compat
+from reknit.worker.integrations.transformers.trainer import RingTraining
+from reknit.worker.process import script_misuse
 
 CLOCKS = ("runtime", "per_second")
 
@@ -213,6 +218,61 @@ def test_it_goes_on_from_a_checkpoint_of_the_trainers_own(tmp_path: Path) -> Non
     for here, there in zip(again.model.parameters(), whole.model.parameters(), strict=True):
         assert torch.equal(here, there)
     assert told(again)[:-1] == told(whole)[:-1]  # the last row is about one call of `train`
+
+
+def test_private_transformers_apis_exist(tmp_path: Path) -> None:
+    _compat.check_version()
+    overridden = {
+        name for name in vars(RingTraining) if re.match("_[a-z]", name) and hasattr(transformers.Trainer, name)
+    }
+    assert overridden == set(_compat.OVERRIDDEN_METHODS)
+    trainer = trained(transformers.Trainer, tmp_path, Plain(), points())
+    assert {*_compat.COUNTERS, "_tr_loss"} <= set(vars(trainer))
+
+
+class Exports(TrainerCallback, ExportableState):
+    def __init__(self) -> None:
+        self.exported, self.lost, self.total = 0, 0, torch.zeros(())
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        self.exported, self.lost, self.total = self.exported + 1, self.lost + 1, self.total + 1
+
+    def state(self) -> dict[str, Any]:
+        return {"args": {}, "attributes": {"exported": self.exported}}
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"total": self.total}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.total = state["total"]
+
+
+class KeepsHistory(Trainer):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.history: list[Any] = []
+
+    def log(self, logs: Any, *args: Any) -> None:
+        self.history.append(logs)
+        super().log(logs, *args)
+
+
+def test_callback_state_is_saved_and_other_attributes_are_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(script_misuse, "_said", set())
+    callback = Exports()
+    trainer = trained(KeepsHistory, tmp_path, Plain(), points(), parts=lambda: {"callbacks": [callback]})
+    assert re.findall(r"\b(?:trainer|Exports)\.\w+", capsys.readouterr().err) == ["Exports.lost", "trainer.history"]
+
+    tracked = trainer.ring._session.tracked.others
+    state = tracked["progress"].state_dict()
+    callback.on_step_end()
+    tracked["progress"].load_state_dict(state)
+    assert (callback.exported, float(callback.total), callback.lost) == (4, 4.0, 5)
+
+    tracked["own"].load_state_dict({"Counts 2.steps": [3, [], False]})  # As an earlier version saved it.
+    assert "Counts 2.steps" in capsys.readouterr().err
 
 
 class Mixed(torch.nn.Module):

@@ -11,7 +11,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from reknit.launcher.broker.nats_server import Broker
-from reknit.worker.training.script.exception_listener import ErrorListener
+from reknit.worker.training.exception_listener import ErrorListener
 from support.crews import Crew, alone, until
 from support.scripts.catching import train
 

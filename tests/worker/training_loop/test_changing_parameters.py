@@ -193,7 +193,7 @@ def test_an_optimizer_that_is_made_in_mid_run_is_named(
     model = nn.Linear(8, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=momentum)
     with reknit.join() as ring:
-        ring.track(model=model)
+        ring.track(model=model, optimizer=optimizer)
         for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
             for inputs, labels in step:
                 step.backward(F.cross_entropy(model(inputs), labels))
@@ -206,31 +206,13 @@ def test_an_optimizer_that_is_made_in_mid_run_is_named(
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_what_steps_with_the_model_is_tracked_though_it_was_forgotten() -> None:
-    """Not what has nothing to do with it: the optimizer of a training before, say."""
-    model, other = nn.Linear(8, 2), nn.Linear(8, 2)
-    optimizer, before = (torch.optim.Adam(one.parameters(), lr=0.1) for one in (model, other))
-    held = {"schedule": torch.optim.lr_scheduler.StepLR(optimizer, 3), "of another": before}
-    with reknit.join() as ring:
-        ring.track(model=model)
-        for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
-            for inputs, labels in step:
-                step.backward(F.cross_entropy(model(inputs), labels))
-            optimizer.step()
-            held["schedule"].step()  # type: ignore[union-attr]
-        tracked = ring._session.tracked
-        assert set(tracked.objects.values()) == {model, optimizer, held["schedule"]}
-        assert tracked.found == {"optimizer", "held_schedule"}
-
-
-@pytest.mark.usefixtures("one_thread")
 def test_a_loss_with_weights_of_its_own_is_refused_until_it_is_tracked() -> None:
     model, center = nn.Linear(8, 2), nn.Linear(2, 2)
     optimizers = [torch.optim.SGD(one.parameters(), lr=0.1) for one in (model, center)]
 
     def run() -> None:
         with reknit.join() as ring:
-            ring.track(model=model)
+            ring.track(model=model, optimizer=optimizers[0])
             for step in ring.steps(rows(), micro_batch=4, slots=4, seed=0):
                 for inputs, labels in step:
                     step.backward(F.cross_entropy(center(model(inputs)), labels))

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import itertools
+import functools
 from collections.abc import Mapping
-from types import ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 import xxhash
 
+from reknit.runtime import _torch_compat
+from reknit.worker.process.object_walker import walk
+
 _DEEPEST = 3
 _MOST = 500
-_FEW = 64
 _SMALL = 1 << 16
 """Bytes of an array that are looked at; of a larger one nothing tells that it was changed in place."""
 _PLAIN = (type(None), bool, int, float, complex, str, bytes)
+# Through a function or a method, the walk would reach objects that change in every step, such as a Trainer.
+_OPAQUE = (*_PLAIN, torch.Tensor, np.ndarray, ModuleType, type, FunctionType, MethodType, functools.partial)
 
 
 class _Same:
@@ -34,28 +38,16 @@ class _Same:
 def marks(roots: Mapping[str, Any]) -> tuple[object, ...]:
     """Return marks of what hangs on objects: numbers and text by value, tensors by version, the rest by identity."""
     found: list[object] = []
-    seen: set[int] = set()
-    todo = [(value, 0) for value in roots.values()]
-    while todo and len(found) < _MOST:
-        value, depth = todo.pop()
+    for _, _, value in walk(roots, _DEEPEST, lambda one: not isinstance(one, _OPAQUE), _MOST):
         if isinstance(value, _PLAIN):
             found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
             continue
         found.append(_Same(value))
-        if id(value) in seen or depth >= _DEEPEST or isinstance(value, (ModuleType, type)):
-            continue
-        seen.add(id(value))
         match value:
             case torch.Tensor():
-                found.append(0 if value.is_inference() else value._version)  # noqa: SLF001 - it has no public name
+                found.append(_torch_compat.tensor_version(value))
             case np.ndarray():
                 found.append(value.size if value.nbytes > _SMALL else xxhash.xxh3_64_intdigest(value.tobytes()))
-            case dict():
+            case dict() | list() | tuple() | set():
                 found.append(len(value))
-                todo += [(item, depth + 1) for item in itertools.islice(value.values(), _FEW)]
-            case list() | tuple() | set():
-                found.append(len(value))
-                todo += [(item, depth + 1) for item in itertools.islice(value, _FEW)]
-            case _:
-                todo += [(item, depth + 1) for item in getattr(value, "__dict__", {}).values()]
     return tuple(found)

@@ -14,17 +14,15 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import msgspec
 import torch
-from torch._utils import ExceptionWrapper
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from reknit.runtime import log
+from reknit.runtime import _torch_compat, log
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.batches import Fetched
 
@@ -33,6 +31,7 @@ from .dataset_changes import marks
 
 _log = log.get("loader")
 _OFTEN = 5
+_ExceptionWrapper = _torch_compat.exception_wrapper()
 _BY_VALUE = 32 << 10  # bytes: half of a pipe
 _begin: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """As torch has it: the script's own loaders may be watched."""
@@ -75,7 +74,7 @@ class LoaderFetch:
         self._at: Key = (0, 0, 0)
         self._urgent: list[Key] = []
         self._asked: set[Key] = set()
-        self._here: dict[Key, Fetched | ExceptionWrapper] = {}
+        self._here: dict[Key, Any] = {}  # Each value is a `Fetched` or a wrapped exception.
         self._iterator: Iterator[Any] | None = None
         self._marks: object = None
         self._epoch = -1
@@ -124,7 +123,7 @@ class LoaderFetch:
                 raise
             self._autotune.fetched(seconds)
             self._asked.discard(tuple(number))
-            self._here[tuple(number)] = found[0] if isinstance(found[0], ExceptionWrapper) else Fetched(*found)
+            self._here[tuple(number)] = found[0] if isinstance(found[0], _ExceptionWrapper) else Fetched(*found)
         fetched = self._here.pop(key)
         if isinstance(fetched, Fetched):
             return fetched
@@ -138,10 +137,7 @@ class LoaderFetch:
     def close(self) -> None:
         """End the processes; what they have fetched is forgotten."""
         iterator, self._iterator = self._iterator, None
-        if iterator is not None:
-            with suppress(AttributeError):  # there are none
-                iterator._shutdown_workers()  # type: ignore[attr-defined]  # noqa: SLF001 - else when it is collected
-        self._loader._iterator = None  # noqa: SLF001 - persistent processes hang there
+        _torch_compat.stop_loader_processes(self._loader, iterator)
         self._urgent.clear()
         self._asked.clear()
         self._here.clear()
@@ -212,7 +208,7 @@ class _Slots(Dataset[Any]):
         except Exception:
             if info is None:
                 raise
-            return wanted.key, 0.0, ExceptionWrapper(where=f"in loader process {info.id}")
+            return wanted.key, 0.0, _ExceptionWrapper(where=f"in loader process {info.id}")
         return wanted.key, time.monotonic() - began, found.batch, found.size, found.doubt, found.about
 
 

@@ -10,9 +10,8 @@ import msgspec
 import numpy as np
 import torch
 import xxhash
-from torch.utils._pytree import tree_map
 
-from reknit.runtime import msgpack_codec
+from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import UsageError, WireError
 from reknit.sampling.stream_position import Cut, LaneNote
 from reknit.worker.data import script_random_generators
@@ -69,7 +68,7 @@ class StreamReader:
         if not items:
             return Fetched(None, 0, about=about)
         if self._collate is not None or self._whole:
-            items = tree_map(_own, items)  # the script may change them, and they may be wanted once more
+            items = _torch_compat.tree_map(_own, items)  # the script may change them, and they may be wanted once more
         if self._whole:
             return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
         return msgspec.structs.replace(self._collated.collated(items), about=about)

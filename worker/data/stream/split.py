@@ -12,11 +12,10 @@ import importlib
 import itertools
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
-from torch.utils.data._utils import worker as torch_worker
-
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.sampling.sample_order import slot_seed
 from reknit.worker.data import content_digest
@@ -113,7 +112,7 @@ class Split:
         info = info or Info(part if own else 0, self.parts if own else 1, slot_seed(self._root, epoch, part), data)
         info.dataset = data
         if self._prepare is not None:
-            with _as_part(info):
+            with _torch_compat.worker_info(info):
                 self._prepare(info.part)
         if not own and self.parts > 1:
             data = self._by_node(data, rank=part, world_size=self.parts)
@@ -124,7 +123,7 @@ class Split:
         whose = data if callable(getattr(data, "load_state_dict", None)) else None
         if state is not None and whose is not None:
             whose.load_state_dict(state)
-        with _as_part(info):
+        with _torch_compat.worker_info(info):
             iterator = iter(data)
         if whose is None and callable(getattr(iterator, "load_state_dict", None)):
             whose = iterator
@@ -143,19 +142,9 @@ def _by_node(dataset: Any) -> Any:
 
 def _read(iterator: Iterator[Any], info: Info | None) -> Iterator[Any]:
     while True:
-        with _as_part(info):
+        with _torch_compat.worker_info(info):
             try:
                 sample = next(iterator)
             except StopIteration:
                 return
         yield sample
-
-
-@contextmanager
-def _as_part(info: Info | None) -> Iterator[None]:
-    before = torch_worker._worker_info  # noqa: SLF001 - where `get_worker_info` looks
-    torch_worker._worker_info = info  # type: ignore[assignment]  # noqa: SLF001
-    try:
-        yield
-    finally:
-        torch_worker._worker_info = before  # noqa: SLF001

@@ -5,42 +5,38 @@ count batches as ever; here they go on by a whole step at once. `on_train_batch_
 called once a step.
 """
 
-# ruff: noqa: SLF001 - the library's own loop is made of such names; `unsupported_options` looks whether they are there
-
 from __future__ import annotations
 
-from collections import OrderedDict
+import functools
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.loops.optimization.automatic import ClosureResult
-from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
-from lightning.pytorch.trainer import call
 
 from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.worker.data import content_digest
 from reknit.worker.integrations.accumulation_steps import MicroBatches
 from reknit.worker.integrations.loader import first_batch, ring_loader
-from reknit.worker.integrations.user_attributes import OwnAttributes
+from reknit.worker.integrations.user_attributes import AttributeCheck, named_callbacks
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import Interrupted
 from reknit.worker.training.ring_api import Ring
 from reknit.worker.training.step_api import Step
 
-from . import csv_writer, unsupported_options
-from .logged_values import LoggedValues, in_hook
+from . import _compat, csv_writer, unsupported_options
+from .logged_values import LoggedValues
 from .metric_buffers import MetricBuffers
 from .strategy import RingStrategy
-from .trainer_state import Progress
+from .trainer_state import SAVE_HINT, Progress, saved_names
 
 
 class Stopped(Exception):
     """The run was stopped: Lightning takes a KeyboardInterrupt for a reason to end the process with an error."""
 
 
-class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
+class RingEpochLoop(_compat.TrainingEpochLoop):  # type: ignore[misc]
     """See the module."""
 
     ring: Ring  # set before `Trainer.fit` begins
@@ -50,22 +46,23 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
     _batches: MicroBatches
     _logged: LoggedValues
     _metrics: MetricBuffers
+    _attribute_check: AttributeCheck
     _batch: Any = None  # for hooks: the newest that this worker has computed, or some other one
 
     def on_run_start(self, data_fetcher: Any) -> None:
         """An epoch begins: its batches come by the ring, and not from processes that Lightning has begun already."""
-        data_fetcher.combined_loader._iterator.reset()
+        _compat.stop_loader(data_fetcher)
 
     def advance(self, data_fetcher: Any) -> None:  # noqa: ARG002 - as in the library
         """Train one step."""
         trainer = self.trainer
         step = self._next()
         index = self._enter(step)
-        connector = trainer._logger_connector
+        self._attribute_check.before_step()
+        connector = _compat.logger_connector(trainer)
         connector.on_batch_start(self._batch)
         before = content_digest.digest(self._batch) if step.index < script_misuse.EARLY else 0
-        call._call_callback_hooks(trainer, "on_train_batch_start", self._batch, index)
-        if call._call_lightning_module_hook(trainer, "on_train_batch_start", self._batch, index) == -1:
+        if _compat.call_hook(trainer, "on_train_batch_start", self._batch, index) == -1:
             raise UnsupportedInRingMode(
                 f"on_train_batch_start has ended epoch {step.epoch + 1} in step {step.index}: here it uses each sample",
                 hint="set trainer.should_stop to end the run, or train on fewer samples",
@@ -81,34 +78,30 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
             found[:] = [self._accumulate(step, index)]
             return found[0]
 
-        self.automatic_optimization._optimizer_step(index, closure)
+        _compat.optimizer_step(self, index, closure)
         self.update_lr_schedulers("step", update_plateau_schedulers=False)
         if step.ends_epoch:
             self.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         outputs, index = {"loss": found[0]} if found else {}, self.batch_idx
-        call._call_callback_hooks(trainer, "on_train_batch_end", outputs, self._batch, index)
-        call._call_lightning_module_hook(trainer, "on_train_batch_end", outputs, self._batch, index)
+        _compat.call_hook(trainer, "on_train_batch_end", outputs, self._batch, index)
         connector.on_batch_end()
         connector.update_train_step_metrics()
 
     def _accumulate(self, step: Step, index: int) -> torch.Tensor:
         """Compute this worker's micro-batches; afterwards the gradient is there, on each worker."""
         trainer, module = self.trainer, self.trainer.lightning_module
-        loop, optimizer = self.automatic_optimization, trainer.optimizers[0]
-        loop._on_before_zero_grad(optimizer)
-        loop._optimizer_zero_grad(index, optimizer)
+        _compat.zero_grad(self, trainer.optimizers[0], index)
         begun = step.index
         self._metrics.begin()
         with self._logged.taken(step):
             for raw in step:
                 batch = trainer.precision_plugin.convert_input(raw)
-                batch = module._on_before_batch_transfer(batch, dataloader_idx=0)
-                self._batch = batch = call._call_strategy_hook(trainer, "batch_to_device", batch, dataloader_idx=0)
+                batch = _compat.before_batch_transfer(module, batch)
+                self._batch = batch = _compat.batch_to_device(trainer, batch)
                 self._logged.begin(batch)
-                number = self._batches.before(step.index) + self.ring._session.slot
-                kwargs = self._build_kwargs(OrderedDict(), batch, number)
+                number = self._batches.before(step.index) + self.ring._session.slot  # noqa: SLF001 - reknit's own
                 kept = unsupported_options.lengths(module)
-                output = call._call_strategy_hook(trainer, "training_step", *kwargs.values())
+                output = _compat.training_step(self, batch, number)
                 unsupported_options.check_kept(module, kept, step.index)
                 loss = ClosureResult.from_training_step_output(output).closure_loss
                 if loss is None:
@@ -116,22 +109,20 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
                         f"training_step returned None for batch {number}: a step is made of as many batches each time",
                         hint="return a loss of zero, such as 0 * loss, or leave out such samples in the dataset",
                     )
-                call._call_callback_hooks(trainer, "on_before_backward", loss)
-                call._call_lightning_module_hook(trainer, "on_before_backward", loss)
+                _compat.call_hook(trainer, "on_before_backward", loss)
                 # the library divides each by `accumulate_grad_batches`, also in a last step that has fewer
                 used = self._batches.of(step.index)
                 share = loss if used == self._batches.slots else loss * (used / self._batches.slots)
                 step.backward(share, weight=1, scaler=getattr(trainer.precision_plugin, "scaler", None))
         if step.index != begun:  # this worker was left out for a while, and is in a later step now
             self._enter(step)
-            loop.optim_progress.optimizer.step.total.ready += 1
+            self.automatic_optimization.optim_progress.optimizer.step.total.ready += 1
         used = self._batches.of(step.index)
         self._metrics.end(step.index)
         if not step.passes:
-            with in_hook(module, "training_step"):
+            with _compat.in_hook(module, "training_step"):
                 self._logged.tell(step, used)
-        call._call_callback_hooks(trainer, "on_after_backward")
-        call._call_lightning_module_hook(trainer, "on_after_backward")
+        _compat.call_hook(trainer, "on_after_backward")
         return torch.tensor((step.loss or 0.0) * self._batches.slots / used, device=module.device)
 
     # -------------------------------------------------------------------------------------------- the place in the run
@@ -166,7 +157,7 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         unsupported_options.check_loader(trainer, loader)
         self._batches = MicroBatches(trainer.accumulate_grad_batches, int(trainer.num_training_batches))
         loader = ring_loader(loader, self._batches.epoch)
-        self._batch = call._call_strategy_hook(trainer, "batch_to_device", first_batch(loader), dataloader_idx=0)
+        self._batch = _compat.batch_to_device(trainer, first_batch(loader))
         self._logged = LoggedValues(module)
         for callback in trainer.callbacks:
             if isinstance(callback, ModelCheckpoint):
@@ -175,11 +166,11 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         tracked = {"model": module, "optimizer": trainer.optimizers[0], **schedulers}
         tracked |= {"scaler": scaler} if scaler is not None else {}
-        known = {id(one) for one in (*tracked.values(), *module.parameters(), *module.buffers())}
-        own = OwnAttributes(self._users_objects, known)
-        self.ring.track(**tracked, progress=Progress(trainer), own=own)
+        state = self.ring._session.tracked  # noqa: SLF001 - reknit's own
+        saved = functools.partial(saved_names, state)
+        self._attribute_check = AttributeCheck(self._users_objects, saved, state, SAVE_HINT)
+        self.ring.track(**tracked, progress=Progress(trainer), own=self._attribute_check)
         self._metrics = MetricBuffers(self.ring, module)
-        script_misuse.spare("unread")  # the loop is not the script's; `own` has what it keeps in its classes
         done = self.global_step  # not 0 with `ckpt_path`
         epochs = trainer.max_epochs if trainer.max_epochs > 0 else -(-trainer.max_steps // self._batches.steps)
         self._total = epochs * self._batches.steps
@@ -188,9 +179,8 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
 
     def _users_objects(self) -> dict[str, Any]:
         """What may be of a class of the user's, by name."""
-        callbacks = enumerate(self.trainer.callbacks)
-        parts = {"module": self.trainer.lightning_module, "data": self.trainer.datamodule}
-        found = {**parts, **{f"{type(one).__name__} {number}": one for number, one in callbacks}}
+        parts = {"module": self.trainer.lightning_module, "datamodule": self.trainer.datamodule}
+        found = {**parts, **named_callbacks(self.trainer.callbacks)}
         return {name: one for name, one in found.items() if one is not None}
 
     def _enter(self, step: Step) -> int:
@@ -206,11 +196,10 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
             counts.ready = counts.started = step.epoch + 1
             counts.processed = counts.completed = step.epoch
         steps = self.automatic_optimization.optim_progress.optimizer.step.total
-        steps.ready = steps.completed = self._batches_that_stepped = step.index
-        if before and trainer._logger_connector._first_loop_iter is None:
-            trainer._logger_connector._first_loop_iter = (
-                True  # what this epoch has logged so far has come with the state
-            )
+        steps.ready = steps.completed = step.index
+        _compat.set_logged_step(self, step.index)
+        if before:  # The values that this epoch has logged so far came with the state.
+            _compat.keep_epoch_results(trainer)
         return before + used - 1
 
     def _show_progress(self) -> None:
@@ -230,3 +219,4 @@ class RingEpochLoop(_TrainingEpochLoop):  # type: ignore[misc]
                 next(steps, None)
             steps.close()  # type: ignore[attr-defined]
             self.trainer.strategy.be_lead(lead=self.ring.lead)
+            self._attribute_check.check()

@@ -85,13 +85,3 @@ class LoggedValues:
                 continue
             total = value * micro_batches if said.get("reduce_fx") == "sum" else value
             self._module.log(name, torch.tensor(total, device=self._module.device), batch_size=size, **said)
-
-
-@contextmanager
-def in_hook(module: Any, name: str) -> Iterator[None]:
-    """Within, `module.log` logs as it does in that hook."""
-    before, module._current_fx_name = module._current_fx_name, name  # noqa: SLF001 - as in `epoch_loop`
-    try:
-        yield
-    finally:
-        module._current_fx_name = before  # noqa: SLF001

@@ -11,6 +11,8 @@ from torchmetrics.utilities import data
 from reknit.worker.process import script_misuse
 from reknit.worker.training.ring_api import Ring
 
+from . import _compat
+
 _HOW: dict[Any, str] = {data.dim_zero_sum: "sum", data.dim_zero_max: "max", data.dim_zero_min: "min"}
 
 
@@ -26,8 +28,8 @@ class MetricBuffers:
         self._metrics = {name: m for name, m in module.named_modules() if isinstance(m, torchmetrics.Metric)}
         self._others: dict[str, int] = {}
         for path, metric in self._metrics.items():
-            states = {name: getattr(metric, name) for name in metric._defaults}  # noqa: SLF001 - public nowhere
-            ways = {name: _HOW.get(metric._reductions[name]) for name in states}  # noqa: SLF001
+            ways = {name: _HOW.get(reduction) for name, reduction in _compat.metric_reductions(metric).items()}
+            states = {name: getattr(metric, name) for name in ways}
             if not all(isinstance(value, torch.Tensor) and ways[name] for name, value in states.items()):
                 self._others[path] = metric.update_count
                 continue
@@ -48,8 +50,7 @@ class MetricBuffers:
         """
         for path, metric in self._metrics.items():
             if path not in self._others:
-                metric._computed = None  # noqa: SLF001 - of the micro-batches that this worker has had
-                metric._update_count = max(1, metric.update_count)  # noqa: SLF001
+                _compat.mark_updated(metric)
             elif metric.update_count != self._others[path]:
                 script_misuse.refuse(
                     step,

@@ -16,7 +16,7 @@ from reknit.worker.integrations.lead_saves import LeadSaves
 from reknit.worker.process import script_misuse
 from reknit.worker.training.ring_api import join
 
-from . import csv_writer, unsupported_options
+from . import _compat, csv_writer, unsupported_options
 from .epoch_loop import RingEpochLoop, Stopped
 from .strategy import RingStrategy
 
@@ -52,11 +52,10 @@ class RingTrainer(lightning.Trainer):  # type: ignore[misc]
             )
         with join() as ring:
             loop.ring = ring
-            if not any(getattr(one, "_train_time_interval", None) for one in self.callbacks):  # each has its own clock
+            if not any(map(_compat.saves_by_time, self.callbacks)):  # each has its own clock
                 strategy.saves = LeadSaves(ring._session)  # noqa: SLF001 - ours
             for logger in self.loggers if context is not None else ():
-                if getattr(logger, "_version", "") is None:  # it would take the next free number, each worker another
-                    logger._version = ring.run  # noqa: SLF001 - a parameter of each of them, and no property
+                _compat.set_default_version(logger, ring.run)  # Otherwise each worker takes the next free number.
             csv_writer.keep_rows(self.loggers if context is not None else ())
             try:
                 super().fit(model, *args, **options)

@@ -1,7 +1,5 @@
 """Callbacks and logged values of a Trainer of Lightning's, as something that `ring.track` takes."""
 
-# ruff: noqa: SLF001 - as in `epoch_loop`
-
 from __future__ import annotations
 
 import json
@@ -9,8 +7,15 @@ from typing import Any
 
 import torch
 
-from .logged_values import in_hook
+from reknit.worker.integrations.user_attributes import state_keys
+from reknit.worker.state.tracked import Tracked
 
+from . import _compat
+
+SAVE_HINT = (
+    "implement state_dict() and load_state_dict() on the callback or data module, or get_extra_state() and "
+    "set_extra_state() on the LightningModule"
+)
 _META = ("prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx")
 
 
@@ -26,7 +31,8 @@ class Progress:
         callbacks = {callback.state_key: callback.state_dict() for callback in trainer.callbacks}
         return {
             "callbacks": {key: state for key, state in callbacks.items() if state},
-            "metrics": {name: float(value) for name, value in trainer._logger_connector._callback_metrics.items()},
+            "datamodule": trainer.datamodule.state_dict() if trainer.datamodule is not None else {},
+            "metrics": {name: float(value) for name, value in _compat.callback_metrics(trainer).items()},
             "epoch": self._epoch_so_far(),
             "files": sorted(trainer.strategy.files),
             "should_stop": trainer.should_stop,
@@ -38,14 +44,16 @@ class Progress:
         for callback in trainer.callbacks:
             if callback.state_key in state["callbacks"]:
                 callback.load_state_dict(state["callbacks"][callback.state_key])
+        if state.get("datamodule"):  # Checkpoints of earlier versions lack the key.
+            trainer.datamodule.load_state_dict(state["datamodule"])
         device = trainer.lightning_module.device
         metrics = {name: torch.tensor(value, device=device) for name, value in state["metrics"].items()}
-        trainer._logger_connector._callback_metrics.update(metrics)
+        _compat.callback_metrics(trainer).update(metrics)
         trainer.strategy.files = set(state["files"])
         trainer.should_stop = state["should_stop"]
-        results, found = trainer.fit_loop.epoch_loop._results, {}
+        results, found = _compat.training_results(trainer), {}
         module = trainer.lightning_module
-        with in_hook(module, "training_step"):
+        with _compat.in_hook(module, "training_step"):
             for key in state["epoch"]:
                 name, said = json.loads(key)
                 # the module's own: a state that was taken in the middle of a step comes while `LoggedValues` stands in
@@ -60,7 +68,7 @@ class Progress:
     def _epoch_so_far(self) -> dict[str, tuple[float, int]]:
         """Means and sums that `training_step` has logged in this epoch."""
         found = {}
-        for kept in self._trainer.fit_loop.epoch_loop._results.values():
+        for kept in _compat.training_results(self._trainer).values():
             if kept.is_tensor and not kept.has_reset and kept.meta.on_epoch and kept.meta.fx == "training_step":
                 how = "sum" if kept.meta.is_sum_reduction else "mean"
                 said = {name: getattr(kept.meta, name) for name in _META} | {"reduce_fx": how}
@@ -68,3 +76,11 @@ class Progress:
                 size = int(kept.cumulated_batch_size) if how == "mean" else 0
                 found[json.dumps([kept.meta.name, said])] = float(kept.value), size
         return found
+
+
+def saved_names(tracked: Tracked, one: Any) -> list[str]:
+    """Return the keys under which a callback, a data module or the LightningModule saves its attributes."""
+    if not isinstance(one, torch.nn.Module):
+        return state_keys(one.state_dict())
+    has_extra_state = type(one).get_extra_state is not torch.nn.Module.get_extra_state
+    return [*tracked.settings.changed().get("model", ()), *state_keys(one.get_extra_state() if has_extra_state else {})]

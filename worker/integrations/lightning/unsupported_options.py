@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator
 from typing import Any
 
-import lightning
 from lightning.pytorch import LightningModule, callbacks
-from lightning.pytorch.loops.optimization.automatic import _AutomaticOptimization
-from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -23,38 +19,6 @@ _OWN_LOOPS = (
     callbacks.BatchSizeFinder,
     callbacks.LearningRateFinder,
 )
-
-
-_OWN_LOOP = {
-    _TrainingEpochLoop: {
-        "advance": {"data_fetcher"},
-        "on_run_start": {"data_fetcher"},
-        "update_lr_schedulers": {"interval", "update_plateau_schedulers"},
-        "_build_kwargs": {"kwargs", "batch", "batch_idx"},
-    },
-    _AutomaticOptimization: {
-        "_optimizer_step": {"batch_idx", "train_step_and_backward_closure"},
-        "_on_before_zero_grad": {"optimizer"},
-        "_optimizer_zero_grad": {"batch_idx", "optimizer"},
-    },
-}
-"""Methods of the library's loops that ours calls or stands in for, with the parameters that it knows."""
-
-
-def check_version() -> None:
-    """Look whether the library's loops are those that we know.
-
-    Raises:
-        UsageError: they are not.
-    """
-    for kind, methods in _OWN_LOOP.items():
-        for name, known in methods.items():
-            method = getattr(kind, name, None)
-            if method is None or not known <= set(inspect.signature(method).parameters):
-                raise UnsupportedInRingMode(
-                    f"reknit does not know the loops of lightning {lightning.__version__}",
-                    hint="pip install 'lightning>=2.6,<2.7'",
-                )
 
 
 def check(trainer: Any, module: LightningModule) -> None:
@@ -90,7 +54,7 @@ def _found(trainer: Any, module: LightningModule) -> Iterator[tuple[str, str]]:
         yield "a run without an end", "say max_epochs or max_steps"
     for callback in trainer.callbacks:
         if isinstance(callback, _OWN_LOOPS):
-            average = "keep a torch.optim.swa_utils.AveragedModel of the layers in a callback of your own"
+            average = "keep a torch.optim.swa_utils.AveragedModel of the layers in a callback with state_dict()"
             yield type(callback).__name__, f"{average}; find a batch size or rate before, in a run of its own"
 
 

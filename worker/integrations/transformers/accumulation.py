@@ -22,6 +22,8 @@ from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.evaluation.evaluation import untouched
 from reknit.worker.training.step_api import Step
 
+from . import _compat
+
 Scaling = Literal["by items", "as it is"]
 """A micro-batch's loss is divided by the number of items that it is given; or does not care for it."""
 
@@ -89,7 +91,7 @@ def scaling_of(trainer: Any, model: torch.nn.Module, inputs: Any) -> Scaling:
     Raises:
         UsageError: a part of the loss is divided by it, another part is not.
     """
-    items = trainer._get_num_items_in_batch([inputs], trainer.args.device)  # noqa: SLF001 - see `trainer`
+    items = _compat.count_items(trainer, inputs)
     if items is None or not items:
         return "as it is"
     one, half = (_losses(trainer, model, inputs, many) for many in (items, 2 * items))

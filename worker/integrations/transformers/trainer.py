@@ -10,8 +10,6 @@ up over the ring. Order of events in a worker, also in one that comes in the mid
     train → on_train_begin → on_epoch_begin → first step of the ring: the state is there, and a lead → on_step_begin …
 """
 
-# ruff: noqa: SLF001 - the library's own loop is made of methods with such names; `unsupported_options` looks whether they are there
-
 from __future__ import annotations
 
 import os
@@ -30,15 +28,14 @@ from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.worker.integrations.accumulation_steps import MicroBatches, processes
 from reknit.worker.integrations.lead_saves import BehindTheRing, LeadSaves
 from reknit.worker.integrations.loader import first_batch, ring_loader
-from reknit.worker.integrations.user_attributes import OwnAttributes
-from reknit.worker.process import script_misuse
+from reknit.worker.integrations.user_attributes import AttributeCheck, named_callbacks
 from reknit.worker.training.ring_api import Ring, join
 from reknit.worker.training.step_api import Step
 
-from . import evaluation, unsupported_options
+from . import _compat, evaluation, unsupported_options
 from .accumulation import Accumulation, scaling_of
 from .callbacks import RingCallbackHandler
-from .trainer_state import Progress, newest_checkpoint
+from .trainer_state import SAVE_HINT, Progress, newest_checkpoint, saved_names
 
 
 class RingTraining(transformers.Trainer):  # type: ignore[misc]
@@ -56,6 +53,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
     _steps: Iterator[Step] | None = None
     _last: Step | None = None
     _accumulation: Accumulation
+    _attribute_check: AttributeCheck
     _saves = LeadSaves()
     _behind: BehindTheRing | None = None
     _is_lead = True
@@ -77,7 +75,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 raise ValueError(f"No valid checkpoint found in output directory ({self.args.output_dir})")
         self.callback_handler = RingCallbackHandler.of(self.callback_handler)
         with join() as ring:
-            self.ring, self._saves = ring, LeadSaves(ring._session)
+            self.ring, self._saves = ring, LeadSaves(ring._session)  # noqa: SLF001 - reknit's own
             if context is not None:
                 self._be_lead(lead=False)  # nobody is before the first step
             with register_optimizer_step_pre_hook(self._refuse_own_loop):
@@ -114,15 +112,17 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 train_dataloader.set_epoch(step.epoch)
             self._last = step
             self._be_lead(lead=self.ring.lead)
+            self._attribute_check.before_step()
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             self._accumulate(model, step)
             norm, rate = self._update(model, step)
             self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
-            report = (self._tr_loss, norm, model, trial, step.epoch, ignore_keys_for_eval, start_time)
-            self._maybe_log_save_evaluate(*report, learning_rate=rate)
+            report = {"grad_norm": norm, "learning_rate": rate, "model": model, "trial": trial, "epoch": step.epoch}
+            report |= {"ignore_keys_for_eval": ignore_keys_for_eval, "start_time": start_time}
+            _compat.log_save_evaluate(self, **report)
             if self.control.should_training_stop or step.ends_epoch:
                 self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
-                self._maybe_log_save_evaluate(*report, learning_rate=rate)
+                _compat.log_save_evaluate(self, **report)
                 if self.control.should_training_stop:
                     return
                 self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
@@ -145,12 +145,10 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
             "scaler": getattr(self.accelerator, "scaler", None),
         }
         tracked = {name: value for name, value in tracked.items() if value is not None}
-        known = {
-            id(one) for one in (*tracked.values(), *self.model.parameters(), *self.model.buffers(), self.optimizer)
-        }
-        self.ring.track(**tracked, progress=Progress(self), own=OwnAttributes(self._users_objects, known))
+        state = self.ring._session.tracked  # noqa: SLF001 - reknit's own
+        self._attribute_check = AttributeCheck(self._users_objects, saved_names, state, SAVE_HINT)
+        self.ring.track(**tracked, progress=Progress(self), own=self._attribute_check)
         seed = args.seed if args.data_seed is None else args.data_seed
-        script_misuse.spare("unread")  # the loop is not the script's; `own` has what it keeps in its classes
         done = self.state.global_step  # not 0 if the user resumes from a checkpoint of the Trainer's
         epochs = self.state.num_train_epochs
         self._steps = self._accumulation.batches.ring_steps(self.ring, loader, epochs=epochs, seed=seed, done=done)
@@ -161,18 +159,16 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         if callable(getattr(self.optimizer, "train", None)):
             self.optimizer.train()
         sums, backward = self._accumulation, self.accelerator.backward
-        self.accelerator.gradient_state._set_sync_gradients(True)
+        _compat.enable_optimizer_step(self.accelerator)
         try:
             for inputs in step:
                 # in here: a worker that was left out for a while finds itself in a later step
                 self.current_gradient_accumulation_steps = sums.batches.of(step.index)
-                items = self._get_num_items_in_batch([inputs], self.args.device)
+                items = _compat.count_items(self, inputs)
                 self.accelerator.backward = sums.begin(step, items, getattr(self.accelerator, "scaler", None))
                 loss = self.training_step(model, inputs, items)
                 sums.end(model)
-                seen = self.state.num_input_tokens_seen
-                self._track_num_input_tokens(inputs)
-                tokens, self.state.num_input_tokens_seen = self.state.num_input_tokens_seen - seen, seen
+                tokens = _compat.count_input_tokens(self, inputs)
                 step.log(loss=sums.share(loss), flos=(float(self.floating_point_ops(inputs)), 1), tokens=(tokens, 1))
         finally:
             self.accelerator.backward = backward
@@ -182,20 +178,20 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         """What the library adds up over its micro-batches."""
         self.current_flos += totals["flos"]
         self.state.num_input_tokens_seen += round(totals["tokens"])
-        loss = torch.tensor(totals["loss"], device=self._tr_loss.device)
+        running = _compat.running_loss(self)
+        loss = torch.tensor(totals["loss"], device=running.device)
         if self.args.logging_nan_inf_filter and not torch.isfinite(loss):
-            self._tr_loss += self._tr_loss / (1 + self.state.global_step - self._globalstep_last_logged)
+            running += running / (1 + _compat.steps_since_log(self))
         else:
-            self._tr_loss += loss
+            running += loss
 
     def _update(self, model: torch.nn.Module, step: Step) -> tuple[Any, float | None]:
         """What the library does with a gradient; returns its norm and the learning rate."""
-        norm = self._clip_grad_norm(model) if self.args.max_grad_norm > 0 else None
-        norm = self._get_grad_norm(model, grad_norm=norm)
+        norm = _compat.clip_gradients(self, model)
         self.control = self.callback_handler.on_pre_optimizer_step(self.args, self.state, self.control)
         self.optimizer.step()
         self.control = self.callback_handler.on_optimizer_step(self.args, self.state, self.control)
-        rate = self._get_learning_rate()
+        rate = _compat.learning_rate(self)
         by_metric = isinstance(self.lr_scheduler, (ReduceLROnPlateau, transformers.trainer.GreedyLR))
         if not self.accelerator.optimizer_step_was_skipped and not by_metric:
             self.lr_scheduler.step()
@@ -207,8 +203,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
 
     def _users_objects(self) -> dict[str, Any]:
         """What may be of a class of the user's, by name."""
-        callbacks = enumerate(self.callback_handler.callbacks)
-        return {"trainer": self, **{f"{type(one).__name__} {number}": one for number, one in callbacks}}
+        return {"trainer": self, **named_callbacks(self.callback_handler.callbacks)}
 
     def _be_lead(self, *, lead: bool) -> None:
         """The library asks its processes' numbers who logs and saves: the lead is 0."""
@@ -246,7 +241,7 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
         written = self._saves.save(write, lead=self._is_lead)
         if not written and self.state.best_global_step == self.state.global_step:
             folder = f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}"
-            self.state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), folder)  # noqa: PTH118 - as there
+            self.state.best_model_checkpoint = os.path.join(_compat.output_dir(self, trial), folder)  # noqa: PTH118 - as there
 
     def _finalize_training(self, *args: Any, **options: Any) -> Any:
         """All have come to the end of their loop, and what was saved on the way is on disk."""
@@ -256,7 +251,8 @@ class RingTraining(transformers.Trainer):  # type: ignore[misc]
                 next(steps, None)
             steps.close()  # type: ignore[attr-defined]
             self._be_lead(lead=self.ring.lead)
-            self._behind = BehindTheRing(self.ring._session)
+            self._attribute_check.check()
+            self._behind = BehindTheRing(self.ring._session)  # noqa: SLF001 - reknit's own
         return super()._finalize_training(*args, **options)
 
     def save_model(self, output_dir: str | None = None, *args: Any, **options: Any) -> None:

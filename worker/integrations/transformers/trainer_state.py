@@ -1,7 +1,5 @@
 """Counters, logs and callbacks of a Trainer, as something that `ring.track` takes."""
 
-# ruff: noqa: SLF001 - as in `trainer`
-
 from __future__ import annotations
 
 import json
@@ -9,18 +7,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import torch
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-_TRAINER = (
-    "_total_loss_scalar",
-    "_globalstep_last_logged",
-    "_initial_global_step",
-    "_initial_num_input_tokens_seen",
-    "current_flos",
-)
+from reknit.worker.integrations.user_attributes import named_callbacks, state_keys
+from reknit.worker.state.tracked import Stateful
+
+from . import _compat
+
+SAVE_HINT = "implement ExportableState on the callback, or state_dict() and load_state_dict() on the class"
+_TRAINER = (*_compat.COUNTERS, "current_flos")
 _STATE = (
     "epoch",
     "global_step",
@@ -44,9 +41,10 @@ class Progress:
         trainer = self._trainer
         return {
             "trainer": {name: getattr(trainer, name) for name in _TRAINER},
-            "loss": float(trainer._tr_loss),
+            "loss": float(_compat.running_loss(trainer)),
             "state": {name: getattr(trainer.state, name) for name in _STATE},
             "exported": [one.state()["attributes"] for one in self._exported()],
+            "stateful": {name: one.state_dict() for name, one in self._stateful().items()},
             "control": dict(vars(trainer.control)),
         }
 
@@ -54,14 +52,29 @@ class Progress:
         """See `ring.track`."""
         trainer = self._trainer
         vars(trainer).update(state["trainer"])
-        trainer._tr_loss = torch.tensor(state["loss"], device=trainer._tr_loss.device)
+        _compat.running_loss(trainer).fill_(state["loss"])
         vars(trainer.state).update(state["state"])
         for one, attributes in zip(self._exported(), state["exported"], strict=True):
-            vars(one).update(attributes)
+            for name, value in attributes.items():  # As ``ExportableState.from_state`` does.
+                setattr(one, name, value)
+        stateful = self._stateful()
+        for name, saved in state.get("stateful", {}).items():  # Checkpoints of earlier versions lack the key.
+            stateful[name].load_state_dict(saved)
         vars(trainer.control).update(state["control"])
+
+    def _stateful(self) -> dict[str, Stateful]:
+        """Return the objects that save tensors or other values which the JSON of ``ExportableState`` cannot hold."""
+        objects = {"trainer": self._trainer, **named_callbacks(self._trainer.callback_handler.callbacks)}
+        return {name: one for name, one in objects.items() if isinstance(one, Stateful)}
 
     def _exported(self) -> list[ExportableState]:
         return [one for one in self._trainer.callback_handler.callbacks if isinstance(one, ExportableState)]
+
+
+def saved_names(one: Any) -> list[str]:
+    """Return the keys under which a callback or a Trainer saves its state."""
+    exported = one.state()["attributes"] if isinstance(one, ExportableState) else ()
+    return [*exported, *(state_keys(one.state_dict()) if isinstance(one, Stateful) else ())]
 
 
 def newest_checkpoint(folder: str | None) -> str | None:

@@ -2,43 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator
 from typing import Any
 
-import transformers
 from torch.utils.data import IterableDataset
 from transformers import TrainerCallback
 
 from reknit.runtime.errors import UnsupportedInRingMode
-
-_OWN_LOOP = {
-    "_run_epoch": {
-        "model",
-        "epoch",
-        "train_dataloader",
-        "steps_in_epoch",
-        "trial",
-        "ignore_keys_for_eval",
-        "start_time",
-    },
-    "_maybe_log_save_evaluate": {
-        "tr_loss",
-        "grad_norm",
-        "model",
-        "trial",
-        "epoch",
-        "ignore_keys_for_eval",
-        "start_time",
-    },
-    "_finalize_training": {"trial", "num_train_samples", "start_time"},
-    "_get_num_items_in_batch": {"batch_samples", "device"},
-    "_clip_grad_norm": {"model"},
-    "_get_grad_norm": {"model", "grad_norm"},
-    "_track_num_input_tokens": {"inputs"},
-    "_save_checkpoint": {"model", "trial"},
-}
-"""Methods of the library's loop that ours calls or stands in for, with the parameters that it knows."""
 
 
 def check(trainer: Any) -> None:
@@ -49,21 +19,6 @@ def check(trainer: Any) -> None:
     """
     for what, hint in _found(trainer):
         raise UnsupportedInRingMode(f"{what} is not supported in ring mode", hint=hint)
-
-
-def check_version() -> None:
-    """Look whether the library's loop is the one that we know.
-
-    Raises:
-        UsageError: it is not.
-    """
-    for name, known in _OWN_LOOP.items():
-        method = getattr(transformers.Trainer, name, None)
-        if method is None or not known <= set(inspect.signature(method).parameters):
-            raise UnsupportedInRingMode(
-                f"reknit does not know the Trainer of transformers {transformers.__version__}",
-                hint="pip install 'transformers>=5.27,<5.28'",
-            )
 
 
 def _found(trainer: Any) -> Iterator[tuple[str, str]]:

@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from reknit.runtime import msgpack_codec
+from reknit.runtime._torch_compat import default_group_timeout
 from reknit.runtime.errors import UsageError
-from reknit.worker.restart._compat import default_group_timeout
 
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
 

@@ -55,7 +55,7 @@ class Origin:
         self._tracked = tracked
         self._flat = flat
         self._course = course
-        self.script = b""  # variables of the script's own that came with the state; empty: there were none
+        self.script = b""  # The serialized position in a stream that came with the state, if any.
         self.done = 0  # steps in the state that the script has loaded by itself
 
     def restorable(self) -> int:

@@ -6,9 +6,7 @@ they get any state. The optimizer, schedules and counters stay as the script has
 
 from __future__ import annotations
 
-import collections
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
 
 import torch
 
@@ -17,7 +15,6 @@ from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match
 from reknit.runtime.errors import CheckpointError, StateError, UsageError
 from reknit.runtime.wording import some
-from reknit.worker.data.variables_in_scope import walk
 from reknit.worker.state.tracked import Tracked
 
 Tensors = Mapping[str, torch.Tensor]
@@ -146,32 +143,3 @@ def _alike(a: torch.Tensor, b: torch.Tensor) -> bool:
         if not (torch.equal(x, y.to(x)) or torch.equal(x.to(y), y)):
             return False
     return True
-
-
-def refuse_copies(tracked: Tracked, seen: Mapping[str, Any]) -> None:
-    """Refuse a script that has copied its weights to where nobody tracks them: they would stay as they were built.
-
-    Raises:
-        UsageError: names the copy, a teacher or an average made by hand, say.
-    """
-    weights = collections.defaultdict(list)
-    for name, parameter in tracked.parameters():
-        if parameter.numel() > 1 and (parameter != parameter.reshape(-1)[0]).any():  # zeros and ones are nobody's copy
-            weights[parameter.shape].append((name, parameter))
-    own = {tensor.data_ptr() for module in tracked.modules.values() for tensor in _tensors(module).values()}
-    for path, tensor in _loose(tracked, seen):
-        for name, parameter in weights.get(tensor.shape, ()):
-            if tensor.data_ptr() not in own and _alike(tensor, parameter):
-                raise UsageError(
-                    f"--init-from would leave {path} as it is, which is a copy of {name}", hint=_IN_THE_SCRIPT
-                )
-
-
-def _loose(tracked: Tracked, seen: Mapping[str, Any]) -> Iterator[tuple[str, torch.Tensor]]:
-    """Tensors in the script's variables, in modules that are not tracked, and in optimizers and the like."""
-    for root, path, value in walk({**seen, **{name: one.state_dict() for name, one in tracked.others.items()}}, 3):
-        where = f"{root}.{path}" if path else root
-        if isinstance(value, torch.nn.Module):
-            yield from ((f"{where}.{key}", one) for key, one in _tensors(value).items())
-        elif isinstance(value, torch.Tensor):
-            yield where, value

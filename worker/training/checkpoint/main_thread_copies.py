@@ -58,7 +58,7 @@ class Saving:
         shared: Exchange,
         tracked: Tracked,
         digests: tuple[WeightsDigest, OptimizerDigest] | None,
-        script: Callable[[], bytes] = bytes,  # gives the variables of the script's own
+        script: Callable[[], bytes] = bytes,  # Returns the serialized position in a stream.
         ledger: Callable[[], bytes] = bytes,  # gives the records that may not be in the log yet
     ) -> None:
         context = shared.context

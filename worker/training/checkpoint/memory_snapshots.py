@@ -39,7 +39,7 @@ class MemorySnapshots:
 
     Args:
         ledger: gives the records of committed steps that may not be in the log yet (`Pending.export`).
-        script: gives the variables of the script's own.
+        script: Returns the serialized position in a stream.
     """
 
     def __init__(

@@ -20,6 +20,7 @@ import xxhash
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import EvaluationFinished, EvaluationPart
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
 from reknit.worker.collective.means import Sums, fold
 from reknit.worker.data.batches import Collate, Fetch, length_of, random_numbers_kept, seed_all
@@ -271,6 +272,6 @@ def untouched(tracked: Tracked) -> Iterator[None]:
         with torch.no_grad():
             for place, tensor in places:
                 tensor.copy_(values[id(tensor)])
-                place.module._buffers[place.attribute] = tensor  # noqa: SLF001 - forward may have assigned another
+                _torch_compat.own_buffers(place.module)[place.attribute] = tensor  # forward may have assigned another
         if on_devices:
             module.set_rng_state_all(device_states)

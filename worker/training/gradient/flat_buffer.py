@@ -5,8 +5,6 @@ a parameter had a gradient, slots in which a buffer changed); `f8` values (fp64 
 part, loss x samples, samples]; `raw` bytes of buffers that are slot 0's. See docs/architecture.md, «Flat layout».
 """
 
-# ruff: noqa: SLF001 - buffers are looked up where torch keeps them, and foreach operations have no public name
-
 from __future__ import annotations
 
 import dataclasses
@@ -20,6 +18,7 @@ import numpy.typing as npt
 import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import buffer_schema
@@ -179,7 +178,7 @@ class Flat:
     def begin_slot(self) -> None:
         """Before a slot's forward: no gradients, buffers as committed."""
         self.drop_gradients()
-        self._versions = [parameter._version for _, parameter in self._trainable]
+        self._versions = [_torch_compat.tensor_version(parameter) for _, parameter in self._trainable]
         self.restore_buffers()
 
     def drop_gradients(self) -> None:
@@ -189,7 +188,7 @@ class Flat:
 
     def check_unchanged(self) -> None:
         """Check that the slot's forward and backward have not changed a parameter."""
-        now = [parameter._version for _, parameter in self._trainable]
+        now = [_torch_compat.tensor_version(parameter) for _, parameter in self._trainable]
         if now != self._versions:
             first = next(i for i, (a, b) in enumerate(zip(now, self._versions, strict=True)) if a != b)
             raise UsageError(
@@ -243,9 +242,9 @@ class Flat:
                 grad = grad.detach() if grad.requires_grad else grad
                 sources.append(real(grad.to_dense() if grad.layout is not torch.strided else grad))
         if empty:
-            torch._foreach_zero_(empty)
+            _torch_compat.zero_all(empty)
         if targets:
-            torch._foreach_copy_(targets, sources, non_blocking=bool(self._gpus))
+            _torch_compat.copy_all(targets, sources, non_blocking=bool(self._gpus))
         present[len(self._parameters) :] = self.buffers.write(views.buffers, blocking=not self._gpus)
         self._arrive()
         for factor, parts in ((scale, views.gradients), (weight, views.others)):

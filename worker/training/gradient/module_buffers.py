@@ -12,8 +12,6 @@ A buffer that is not part of the state (`persistent=False`) and changes its size
 left alone from then on, as is one that forward has made. One that is part of the state must keep its form.
 """
 
-# ruff: noqa: SLF001 - buffers are looked up where torch keeps them
-
 from __future__ import annotations
 
 import dataclasses
@@ -23,6 +21,7 @@ from collections.abc import Sequence
 import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name, dtype_named
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.collective.buffer_schema import Item
 from reknit.worker.state.tracked import Merge, Tracked
@@ -70,7 +69,7 @@ class Held:
     @property
     def now(self) -> torch.Tensor | None:
         """The live one; forward may have assigned a new tensor to the name."""
-        tensor = self.module._buffers.get(self.attribute)
+        tensor = _torch_compat.own_buffers(self.module).get(self.attribute)
         return tensor.detach() if tensor is not None and (tensor.requires_grad or tensor.is_inference()) else tensor
 
     def restore(self) -> None:
@@ -79,7 +78,7 @@ class Held:
         if now is not None and then is not None and now.dtype is then.dtype and now.is_same_size(then):
             now.copy_(then)
         elif not self.transient:
-            self.module._buffers[self.attribute] = None if then is None else then.clone()
+            _torch_compat.own_buffers(self.module)[self.attribute] = None if then is None else then.clone()
 
     def view(self, cells: list[torch.Tensor]) -> list[torch.Tensor]:
         """Give its flat cells the shapes that they are used in."""
@@ -175,7 +174,7 @@ class Buffers:
         form: Form,
         committed: torch.Tensor | None,
     ) -> Held:
-        transient = attribute in module._non_persistent_buffers_set
+        transient = not _torch_compat.is_persistent(module, attribute)
         merge = self._tracked.merge_of(name)
         how = _how(module, form, transient=transient, merge=merge)
         cells, units = _cells(form, how, self._slots)
@@ -285,7 +284,7 @@ class Buffers:
                 if now is None or _form(now) != held.form:
                     device = next((p.device for p in held.module.parameters()), value.device)
                     now = torch.empty(held.form[1], dtype=held.form[0], device=device)
-                    held.module._buffers[held.attribute] = now
+                    _torch_compat.own_buffers(held.module)[held.attribute] = now
                 real(now).copy_(value)
         if any(held.name in self._tracked.caches for held in self.held):
             self.lay_out()

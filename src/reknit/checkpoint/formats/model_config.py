@@ -9,12 +9,14 @@ from typing import Any
 import torch
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
+from reknit.runtime import _torch_compat
+
 _known: weakref.WeakKeyDictionary[torch.nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
 def is_parallel(module: torch.nn.Module) -> bool:
     """True if all names in it begin with `module.`, which the model alone does not have."""
-    return isinstance(getattr(module, "_orig_mod", module), DistributedDataParallel | DataParallel)
+    return isinstance(_torch_compat.uncompiled(module), DistributedDataParallel | DataParallel)
 
 
 def config_files(module: torch.nn.Module) -> dict[str, str]:
@@ -31,7 +33,7 @@ def config_files(module: torch.nn.Module) -> dict[str, str]:
 
 
 def _config_files(module: torch.nn.Module) -> dict[str, str]:
-    model: Any = getattr(module, "_orig_mod", module)
+    model: Any = _torch_compat.uncompiled(module)
     model = model.module if is_parallel(model) else model
     kinds = {kind.__name__ for kind in type(model).__mro__}  # without importing transformers
     if "PreTrainedModel" not in kinds or getattr(model, "_hf_peft_config_loaded", False):

@@ -26,7 +26,7 @@ import numpy as np
 import torch
 
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
-from reknit.runtime import msgpack_codec
+from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import RESTART_MODE_HINT, StateError, WireError
 
 _DEEPEST = 60  # five Python frames a level, and the caller has frames of its own
@@ -131,7 +131,7 @@ class Encoder:
             # sorted: strings iterate in another order in each process, and the skeleton shall be equal on all
             return ["s" if kind is set else "f", *sorted(self._items(value, path), key=msgpack_codec.pack)]
         if kind is collections.OrderedDict:
-            metadata = getattr(value, "_metadata", None)  # Module.state_dict() keeps its versions there
+            metadata = _torch_compat.state_dict_metadata(value)
             return ["o", self.encode(metadata, f"{path}._metadata"), *self._pairs(value, path)]
         if kind is collections.Counter:
             return ["c", *self._pairs(value, path)]
@@ -200,7 +200,7 @@ def _decode_pairs(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> lis
 def _decode_ordered(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> Any:
     ordered: Any = collections.OrderedDict(_decode_pairs(rest[1:], tensor))
     if rest[0] is not None:
-        ordered._metadata = decode(rest[0], tensor)  # noqa: SLF001 - where Module.load_state_dict looks for it
+        _torch_compat.set_state_dict_metadata(ordered, decode(rest[0], tensor))
     return ordered
 
 

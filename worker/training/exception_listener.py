@@ -12,8 +12,7 @@ from types import FrameType, TracebackType
 from typing import Any, Self
 
 from reknit.worker.process.failure import one_line
-
-from . import resolve_objects
+from reknit.worker.process.script_snapshot import is_the_users
 
 
 class ErrorListener:
@@ -33,7 +32,7 @@ class ErrorListener:
         if sys.gettrace() is None:
             frame = self._frame
             while frame is not None:
-                if resolve_objects.has_source(frame.f_code):
+                if _is_user_code(frame):
                     frame.f_trace, frame.f_trace_lines = self._hear, False
                     self._heard.append(frame)
                 frame = frame.f_back
@@ -51,7 +50,7 @@ class ErrorListener:
             frame.f_trace, frame.f_trace_lines = None, True
 
     def _call(self, frame: FrameType, _event: str, _value: Any) -> Any:
-        if not resolve_objects.has_source(frame.f_code):
+        if not _is_user_code(frame):
             return None
         frame.f_trace_lines = False
         return self._hear
@@ -61,3 +60,8 @@ class ErrorListener:
             error = value[1] if isinstance(value[1], BaseException) else value[0](value[1])
             self.error = one_line(error)
         return self._hear
+
+
+def _is_user_code(frame: FrameType) -> bool:
+    file = frame.f_code.co_filename
+    return not file.startswith("<") and is_the_users(file)  # Not frozen modules or generated code.

@@ -1,0 +1,151 @@
+"""Private APIs of torch that reknit uses. Importing this module does not import torch.
+
+``tests/core/test_torch_compat.py`` checks each of them against the installed version.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import datetime
+import importlib
+import json
+import operator
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
+
+TESTED_VERSIONS = ((2, 13),)
+_DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")  # For gloo and for NCCL.
+
+
+# ------------------------------------------------------------------------------------------------------------- Tensors
+
+
+def tensor_version(tensor: torch.Tensor) -> int:
+    """Return how often a tensor was modified in place, or 0 for an inference tensor, which does not count that."""
+    try:
+        return tensor._version
+    except RuntimeError:
+        return 0
+
+
+def zero_all(tensors: list[torch.Tensor]) -> None:
+    """Set several tensors to zero with one call."""
+    sys.modules["torch"]._foreach_zero_(tensors)
+
+
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], *, non_blocking: bool = False) -> None:
+    """Copy several tensors with one call."""
+    sys.modules["torch"]._foreach_copy_(targets, sources, non_blocking=non_blocking)
+
+
+def loss_reduction(node: Any) -> int | None:
+    """Return the reduction that an autograd node of a loss function has saved, or None for other nodes."""
+    return getattr(node, "_saved_reduction", None)
+
+
+def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Apply a function to the leaves of nested containers."""
+    return importlib.import_module("torch.utils._pytree").tree_map(function, tree)
+
+
+# ------------------------------------------------------------------------------------------------------------- Modules
+# These return a module's own dictionaries. Unlike the public iterators, they include entries that are None.
+
+own_parameters: Callable[[torch.nn.Module], dict[str, torch.nn.Parameter | None]] = operator.attrgetter("_parameters")
+own_buffers: Callable[[torch.nn.Module], dict[str, torch.Tensor | None]] = operator.attrgetter("_buffers")
+own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = operator.attrgetter("_modules")
+
+
+def is_persistent(module: torch.nn.Module, buffer: str) -> bool:
+    """Return whether ``state_dict`` includes the named buffer."""
+    return buffer not in module._non_persistent_buffers_set
+
+
+def uncompiled(module: torch.nn.Module) -> Any:
+    """Return the module that ``torch.compile`` has wrapped, or the module itself."""
+    return getattr(module, "_orig_mod", module)
+
+
+def state_dict_metadata(state: Any) -> Any:
+    """Return the module versions that ``Module.state_dict`` attaches to its result, or None."""
+    return getattr(state, "_metadata", None)
+
+
+def set_state_dict_metadata(state: Any, metadata: Any) -> None:
+    """Attach module versions where ``Module.load_state_dict`` looks for them."""
+    state._metadata = metadata
+
+
+# -------------------------------------------------------------------------------------------------------- Data loading
+
+
+def exception_wrapper() -> Any:
+    """Return the class in which loader processes send the current exception to the main process."""
+    return importlib.import_module("torch._utils").ExceptionWrapper
+
+
+def stop_loader_processes(loader: Any, iterator: Any) -> None:
+    """Stop the processes of a ``DataLoader`` now, instead of when its iterator is garbage collected."""
+    if iterator is not None and loader.num_workers:
+        iterator._shutdown_workers()
+    loader._iterator = None  # The loader keeps an iterator with persistent workers here.
+
+
+@contextmanager
+def worker_info(info: Any) -> Iterator[None]:
+    """Make ``get_worker_info`` return `info` inside the context."""
+    worker: Any = importlib.import_module("torch.utils.data._utils.worker")
+    before, worker._worker_info = worker._worker_info, info
+    try:
+        yield
+    finally:
+        worker._worker_info = before
+
+
+# ------------------------------------------------------------------------------------------------------ Process groups
+# The flight recorder keeps the latest collectives of a process. With an untested version of torch these functions
+# return nothing, and hangs are only detected by torch's own timeout.
+
+
+def collective_counters() -> list[dict[str, Any]]:
+    """Return counters that change whenever a collective starts or completes. Takes microseconds."""
+    return [counters for dump in _dumps(entries=False) for counters in dump.get("pg_status", {}).values()]
+
+
+def oldest_pending_collective() -> tuple[str, str] | None:
+    """Return the description and input shapes of the oldest incomplete collective. Takes about 0.1 s."""
+    entries = [entry for dump in _dumps(entries=True) for entry in dump.get("entries", ())]
+    pending = [entry for entry in entries if not entry["retired"] and not entry["is_p2p"]]
+    if not pending:
+        return None
+    entry = min(pending, key=lambda entry: entry["time_created_ns"])
+    operation = entry["profiling_name"].partition(":")[2]
+    description = f"{operation} #{entry['collective_seq_id']} in process group {entry['process_group'][0]}"
+    return description, f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else ""
+
+
+def default_group_timeout() -> datetime.timedelta | None:
+    """Return the timeout that the script passed to ``init_process_group``."""
+    if not _is_tested():
+        return None
+    world = sys.modules["torch.distributed"].group.WORLD
+    backends = [world._get_backend(device) for device in world._device_types]
+    timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends]
+    return max(filter(None, timeouts), default=None)
+
+
+def _is_tested() -> bool:
+    return tuple(int(part) for part in sys.modules["torch"].__version__.split(".")[:2]) in TESTED_VERSIONS
+
+
+def _dumps(*, entries: bool) -> list[dict[str, Any]]:
+    if not _is_tested():
+        return []
+    c10d = sys.modules["torch"]._C._distributed_c10d
+    return [json.loads(getattr(c10d, name)(entries, False)) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]

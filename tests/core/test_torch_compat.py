@@ -1,0 +1,64 @@
+"""The private APIs of torch that reknit uses exist in the installed version, and do what reknit expects."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, get_worker_info
+
+from reknit.runtime import _torch_compat
+
+
+def test_tensor_functions() -> None:
+    tensor = torch.ones(2)
+    version = _torch_compat.tensor_version(tensor)
+    _torch_compat.zero_all([tensor])
+    assert tensor.tolist() == [0, 0]
+    assert _torch_compat.tensor_version(tensor) > version
+    _torch_compat.copy_all([tensor], [torch.full((2,), 3.0)])
+    assert tensor.tolist() == [3, 3]
+    with torch.inference_mode():
+        assert _torch_compat.tensor_version(torch.ones(1)) == 0
+    loss = nn.functional.mse_loss(tensor.requires_grad_(), torch.ones(2), reduction="sum")
+    assert _torch_compat.loss_reduction(loss.grad_fn) == 2
+    assert _torch_compat.tree_map(str, {"a": [1]}) == {"a": ["1"]}
+
+
+def test_module_functions() -> None:
+    layer = nn.Linear(1, 1, bias=False)
+    layer.register_buffer("cache", None, persistent=False)
+    assert list(_torch_compat.own_parameters(layer)) == ["weight", "bias"]
+    assert _torch_compat.own_buffers(layer) == {"cache": None}
+    assert _torch_compat.own_modules(nn.Sequential(layer)) == {"0": layer}
+    assert not _torch_compat.is_persistent(layer, "cache")
+    assert _torch_compat.state_dict_metadata(layer.state_dict()) == {"": {"version": 1}}
+    compiled = torch.compile(layer, backend="eager")
+    assert isinstance(compiled, nn.Module)
+    assert _torch_compat.uncompiled(compiled) is layer
+
+
+def test_data_loading_functions() -> None:
+    with _torch_compat.worker_info(info := object()):
+        assert get_worker_info() is info
+    assert get_worker_info() is None
+    try:
+        int("not a number")
+    except ValueError:
+        wrapped = _torch_compat.exception_wrapper()(where="in a test")
+    with pytest.raises(ValueError, match="in a test"):
+        wrapped.reraise()
+    loader = DataLoader(torch.utils.data.TensorDataset(torch.ones(2)), num_workers=1, persistent_workers=True)
+    iterator = iter(loader)
+    _torch_compat.stop_loader_processes(loader, iterator)
+    assert iterator._shutdown  # type: ignore[attr-defined]
+
+
+def test_process_group_functions() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert _torch_compat.default_group_timeout() is not None
+        assert _torch_compat.oldest_pending_collective() is None
+    finally:
+        dist.destroy_process_group()

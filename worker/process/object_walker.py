@@ -1,0 +1,105 @@
+"""Lists the variables of a running script, and the objects that are reachable from given ones.
+
+This is the only object walker. It follows stored attributes and container items, and never evaluates a property.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import itertools
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from types import CellType, FrameType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from .script_snapshot import is_the_users
+
+_MAX_FRAMES = 6
+_MAX_OBJECTS = 2_000
+_MAX_ITEMS = 100  # Per container.
+
+
+def variables(frame: FrameType | None) -> dict[str, Any]:
+    """Return the variables of the frames that called reknit. An inner variable hides an outer one of the same name."""
+    found: dict[str, Any] = {}
+    for each in _calling_frames(frame):
+        own = each.f_globals if each.f_globals.get("__name__") == "__main__" else {}
+        for name, value in (*each.f_locals.items(), *own.items()):
+            if not name.startswith("__"):
+                found.setdefault(name, value)
+    return found
+
+
+def _calling_frames(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("reknit."):
+        frame = frame.f_back
+    for _ in range(_MAX_FRAMES):
+        if frame is None:
+            return
+        yield frame
+        if frame.f_code.co_name == "<module>":
+            return
+        frame = frame.f_back
+
+
+def is_user_class(kind: type) -> bool:
+    """Return whether a class is defined by the script or its modules, rather than by an installed package."""
+    if kind.__module__ == "__main__":
+        return True
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return isinstance(file, str) and is_the_users(file)
+
+
+def walk(
+    roots: Mapping[str, Any],
+    max_depth: int,
+    descend: Callable[[Any], bool] = lambda _value: True,
+    max_objects: int = _MAX_OBJECTS,
+) -> Iterator[tuple[str, str, Any]]:
+    """Yield the root's name, the dotted path from the root, and the value of each reachable object, breadth first.
+
+    Args:
+        roots: The objects to start from, by name.
+        max_depth: The maximum number of attributes or items between a root and a value.
+        descend: Returns whether to visit the attributes or items of an object.
+        max_objects: The walk stops after this many distinct objects.
+    """
+    seen: set[int] = set()
+    todo = collections.deque((name, "", value, 0) for name, value in roots.items())
+    while todo and len(seen) < max_objects:
+        root, path, value, depth = todo.popleft()
+        if id(value) in seen and not isinstance(value, bool | int | float | str | None):
+            continue
+        seen.add(id(value))
+        yield root, path, value
+        children: list[tuple[str, Any]] = []
+        with contextlib.suppress(Exception):  # A proxy, or a subclass of dict, may raise anything.
+            children = _children(value, depth) if depth < max_depth and descend(value) else []
+        todo += [(root, f"{path}.{key}" if path else key, item, depth + 1) for key, item in children]
+
+
+def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
+    if isinstance(value, ModuleType) and depth:
+        return []
+    if isinstance(value, dict):
+        return [(str(key), item) for key, item in itertools.islice(value.items(), _MAX_ITEMS)]
+    if isinstance(value, list | tuple):
+        return [(str(number), item) for number, item in enumerate(value[:_MAX_ITEMS])]
+    if isinstance(value, functools.partial):
+        return [("func", value.func), *_children(value.args, depth), *value.keywords.items()]
+    children = list((getattr(value, "__dict__", None) or {}).items())
+    if isinstance(value, MethodType):
+        children = [("", value.__self__)]
+    elif isinstance(value, FunctionType) and value.__closure__:
+        cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
+        children += [(name, cell.cell_contents) for name, cell in cells if _has_value(cell)]
+    return [(key, item) for key, item in children if not key.startswith("__")]
+
+
+def _has_value(cell: CellType) -> bool:
+    try:
+        return cell.cell_contents is not None
+    except ValueError:  # The variable has not been assigned yet.
+        return False

@@ -1,0 +1,229 @@
+"""Checks for state that a script has not passed to ``ring.track``.
+
+Only tracked objects are sent to joining workers and saved in checkpoints. The checks in this module never transfer or
+modify anything. They go by the types and values of live objects, and their only result is an error or a warning.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import contextlib
+import enum
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch.optim.lr_scheduler import LRScheduler
+
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import UsageError
+from reknit.runtime.wording import some
+from reknit.worker.process import script_misuse
+from reknit.worker.process.object_walker import is_user_class, variables, walk
+from reknit.worker.state.serializability_check import belongs
+from reknit.worker.state.tracked import Tracked
+
+MAX_NAMES = 8
+"""The number of names that a message lists."""
+TRACK_HINT = "keep such values in a reknit.Values object and pass it to ring.track"
+_SCALARS = (type(None), bool, int, float, complex, str, bytes, enum.Enum, np.generic)
+_CONTAINERS = (dict, list, tuple, SimpleNamespace, argparse.Namespace)
+_MAX_HASHED_BYTES = 1 << 16
+
+
+def script_variables(frame: FrameType | None) -> dict[str, Any]:
+    """Return the variables of the script that runs the step loop, or none if one of reknit's Trainers runs it."""
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("reknit.worker.training."):
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__", "").startswith("reknit."):
+        return {}
+    return variables(frame)
+
+
+def check_optimizers(tracked: Tracked, script: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    """Check that the script tracks its gradient scalers, and the optimizers and schedulers of tracked parameters.
+
+    Returns:
+        The parameters, by name, of optimizers that update no tracked parameter. Such an optimizer may be left over from
+        earlier work, so ``LoopCheck`` rejects it only if one of these parameters receives a gradient.
+
+    Raises:
+        UsageError: If an optimizer, a scheduler or a scaler is not tracked.
+    """
+    tracked_parameters = {id(parameter) for _, parameter in tracked.parameters()}
+    names = {
+        id(parameter): f"{path}.{name}"
+        for path, module in script.items()
+        if isinstance(module, torch.nn.Module)
+        for name, parameter in module.named_parameters()
+    }
+    foreign: dict[str, torch.Tensor] = {}
+    missing: dict[str, str] = {}
+    for path, value in _named(script, 1):
+        if not isinstance(value, torch.optim.Optimizer | LRScheduler | torch.amp.GradScaler):
+            continue
+        optimizer = getattr(value, "optimizer", value)
+        if isinstance(value, torch.optim.Optimizer) and optimizer is not value:
+            continue  # A wrapper, whose state is that of the optimizer inside it.
+        if isinstance(value, torch.amp.GradScaler) and not value.is_enabled():
+            continue
+        parameters = [p for group in getattr(optimizer, "param_groups", ()) for p in group["params"]]
+        if parameters and tracked_parameters.isdisjoint(map(id, parameters)):
+            for number, parameter in enumerate(parameters):
+                foreign[names.get(id(parameter), f"parameter {number} of {path}")] = parameter
+        elif not belongs(value, tracked.others.values()):
+            missing[path] = type(value).__name__
+    if missing:
+        listed = ", ".join(f"{path} ({kind})" for path, kind in missing.items())
+        arguments = ", ".join(re.sub(r"\W", "_", path) + "=…" for path in missing)
+        raise UsageError(
+            f"the script does not track {listed}, so joining workers and resumed runs would start with other state",
+            hint=f"call ring.track({arguments}) before ring.steps, or delete the object if it is not used",
+        )
+    return foreign
+
+
+def untracked_modules(tracked: Tracked, script: Mapping[str, Any]) -> list[str]:
+    """Return the names of the script's modules that have parameters which no tracked module has."""
+    known = {id(parameter) for _, parameter in tracked.parameters()}
+    return [
+        path
+        for path, value in _named(script, 1, _is_user_data)
+        if isinstance(value, torch.nn.Module) and not known.issuperset(map(id, value.parameters()))
+    ]
+
+
+class ChangeDetector:
+    """Finds the variables whose values differ from those before the first step.
+
+    Variables that are first assigned inside the step loop, such as the batch and the loss, are ignored. The comparison
+    is shallow, so it can miss a change.
+
+    Args:
+        initial: The variables before the first step.
+        tracked: The tracked objects. They and their parts are ignored.
+    """
+
+    def __init__(self, initial: Mapping[str, Any], tracked: Tracked) -> None:
+        self._tracked = tracked
+        self._names = set(initial)
+        self._initial = self._fingerprints(initial)
+        self._changed: set[str] = set()
+
+    def compare(self, current: Mapping[str, Any]) -> list[str]:
+        """Record the variables that have changed, and return those that no earlier call has returned."""
+        now = self._fingerprints({name: value for name, value in current.items() if name in self._names})
+        changed = {path for path, value in now.items() if self._initial.get(path) != value}
+        new = [path for path in _outermost(changed | self._changed) if path not in self._changed]
+        self._changed |= changed
+        return new
+
+    @property
+    def changed(self) -> list[str]:
+        """All variables that :meth:`compare` has found."""
+        return _outermost(self._changed)
+
+    def _fingerprints(self, values: Mapping[str, Any]) -> dict[str, object]:
+        ignored = _tracked_ids(self._tracked)
+        found = {}
+        for path, value in _named(values, 2, lambda one: id(one) not in ignored and _is_user_data(one)):
+            if id(value) not in ignored:
+                with contextlib.suppress(RuntimeError, ValueError):  # Lazy, meta and sparse tensors cannot be read.
+                    found[path] = _fingerprint(value, ignored)
+        return found
+
+
+class UntrackedVariables:
+    """Names the untracked variables of a script that change between steps.
+
+    A worker that starts after step 0, because the run was resumed or the worker joined later, has the initial values of
+    these variables and prints a warning. Other workers only name them when they disagree with their peers.
+
+    Args:
+        script: The script's variables before the first step.
+        tracked: The tracked objects.
+    """
+
+    def __init__(self, script: Mapping[str, Any], tracked: Tracked) -> None:
+        self._detector = ChangeDetector(script, tracked)
+
+    def check(self, script: Mapping[str, Any], first_step: int) -> None:
+        """Compare the variables between two steps. `first_step` is the step at which this worker started."""
+        if (names := self._detector.compare(script)) and first_step > 0:
+            listed = some(names, MAX_NAMES)
+            script_misuse.tell(
+                f"untracked {listed}",
+                f"this worker started at step {first_step} with the initial values of untracked variables that change "
+                f"between steps: {listed}. If the results depend on them, {TRACK_HINT}",
+            )
+
+    def names(self) -> str:
+        """Return the names that were found so far, for use in a message."""
+        return some(self._detector.changed, MAX_NAMES)
+
+
+def is_check_due(steps_done: int) -> bool:
+    """Return whether to compare variables after this many steps. Checks become rarer, so that their cost vanishes."""
+    return steps_done > 0 and steps_done.bit_count() == 1
+
+
+def warn_not_restored(names: Collection[str]) -> None:
+    """Warn that a checkpoint contains untracked values, which earlier versions of reknit saved automatically."""
+    if names:
+        listed = ", ".join(sorted(names))
+        script_misuse.tell(
+            f"not restored {listed}",
+            f"the checkpoint contains untracked values that this version of reknit does not restore: {listed}. "
+            "They keep the values that the script gives them",
+        )
+
+
+def _named(
+    roots: Mapping[str, Any], max_depth: int, descend: Callable[[Any], bool] = lambda _value: True
+) -> Iterator[tuple[str, Any]]:
+    for root, path, value in walk(roots, max_depth, descend):
+        yield f"{root}.{path}" if path else root, value
+
+
+def _outermost(paths: Collection[str]) -> list[str]:
+    """Return the paths in sorted order, without those that are inside another one."""
+    return sorted(path for path in paths if not any(path[:n] in paths for n, char in enumerate(path) if char == "."))
+
+
+def _is_user_data(value: Any) -> bool:
+    """Return whether the attributes or items of an object belong to the script, rather than to a library."""
+    return isinstance(value, (*_CONTAINERS, torch.nn.Module)) or is_user_class(type(value))
+
+
+def _tracked_ids(tracked: Tracked) -> set[int]:
+    parts: Iterable[Any] = (
+        *tracked.submodules().values(),
+        *(place.tensor for place in tracked.places()),
+        *(value for _, _, value in walk(tracked.others, 2, lambda one: not type(one).__module__.startswith("reknit."))),
+    )
+    return {id(part) for part in parts if not isinstance(part, _SCALARS)}
+
+
+def _fingerprint(value: Any, ignored: Collection[int]) -> object:  # noqa: PLR0911 - One return per type.
+    """Return a small value that usually changes when the object changes. It keeps no reference to the object."""
+    if isinstance(value, _SCALARS):
+        return repr(value)
+    if isinstance(value, torch.Tensor):
+        # An update through `.data` does not increment the version, so one element is sampled as well.
+        sample = value.detach()[tuple(size // 2 for size in value.shape)].item() if value.numel() else None
+        return _torch_compat.tensor_version(value), repr(sample)
+    if isinstance(value, torch.nn.Module):
+        tensors = (*value.parameters(), *value.buffers())
+        return [_fingerprint(tensor, ignored) for tensor in tensors if id(tensor) not in ignored]
+    if isinstance(value, np.ndarray):
+        return xxhash.xxh3_64_intdigest(value.tobytes()) if value.nbytes <= _MAX_HASHED_BYTES else id(value)
+    if isinstance(value, collections.deque):
+        return len(value), _fingerprint(value[-1], ignored) if value else None
+    if isinstance(value, dict | list | tuple | set):
+        return len(value)
+    return type(value)
