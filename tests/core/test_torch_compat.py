@@ -34,6 +34,7 @@ def test_module_functions() -> None:
     assert _torch_compat.own_modules(nn.Sequential(layer)) == {"0": layer}
     assert not _torch_compat.is_persistent(layer, "cache")
     assert _torch_compat.state_dict_metadata(layer.state_dict()) == {"": {"version": 1}}
+    assert _torch_compat.is_norm_layer(nn.BatchNorm1d(1))
     compiled = torch.compile(layer, backend="eager")
     assert isinstance(compiled, nn.Module)
     assert _torch_compat.uncompiled(compiled) is layer

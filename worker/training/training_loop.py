@@ -69,13 +69,13 @@ class Run(Parts):
         if not isinstance(entered, Begin):
             raise AssertionError(f"a run begins with {entered}")  # noqa: TRY004 - a bug here, not a wrong argument
         slots = self.slots
-        slots.step = shared.since = entered.step
+        slots.step = shared.since = self._untracked.first_step = entered.step
         looks, steps_done = 2, 0
         while slots.step < shared.total:
             sigterm.keep()
-            if is_check_due(steps_done) or slots.differs or shared.weights.otherwise:
-                self._untracked.check(_script_variables(), entered.step)
-                self._refuse_if_it_differs()
+            if is_check_due(steps_done):
+                self._untracked.check(_script_variables())
+            self._refuse_if_it_differs()
             self.replica.begin(slots.step)
             if looks:  # at the beginning, and when the script has gone through a step
                 looks -= 1
@@ -95,7 +95,7 @@ class Run(Parts):
             self.check.left(step.index)
             slots.step = step.index + 1
             steps_done += 1
-        self._untracked.check(_script_variables(), entered.step)
+        self._untracked.check(_script_variables())
         self._refuse_if_it_differs()
         self.current = None
         self.ending.after_last_step()
@@ -105,10 +105,15 @@ class Run(Parts):
         self.batches.begin(self.slots.step - self.accumulation.done)
         self._orders.begin(self.slots.step, self._engine.ledger)
 
+    def _changed_variables(self) -> str:
+        """Return the names of the untracked variables that have changed, for a message about a disagreement."""
+        self._untracked.check(_script_variables())
+        return self._untracked.names()
+
     def _refuse_if_it_differs(self) -> None:
         """This worker is known to compute other bits, and its script has gone through a step since; raises if so."""
         if self.slots.differs:
-            self.slots.refuse(self._untracked.names())
+            self.slots.refuse(self._changed_variables())
 
     def work_on(self, step: Step) -> Generator[Any]:
         """Compute slots as they are handed out until the step's result is there; yields micro-batches."""
@@ -257,7 +262,7 @@ class Run(Parts):
                     self.replica.restore(self._engine.ledger)
                     self._take_data(self.replica.origin.script, self.replica.position)
                 case Load(copy):
-                    self.replica.load(copy, self._engine.ledger, self._untracked.names())
+                    self.replica.load(copy, self._engine.ledger, self._changed_variables())
                     self._take_data(copy.script, copy.step)
                     if step is not None:
                         self.replica.begin(copy.step)

@@ -150,16 +150,17 @@ class UntrackedVariables:
     """
 
     def __init__(self, script: Mapping[str, Any], tracked: Tracked) -> None:
+        self.first_step = 0  # The step at which this worker started.
         self._detector = ChangeDetector(script, tracked)
 
-    def check(self, script: Mapping[str, Any], first_step: int) -> None:
-        """Compare the variables between two steps. `first_step` is the step at which this worker started."""
-        if (names := self._detector.compare(script)) and first_step > 0:
+    def check(self, script: Mapping[str, Any]) -> None:
+        """Compare the script's current variables with their initial values."""
+        if (names := self._detector.compare(script)) and self.first_step > 0:
             listed = some(names, MAX_NAMES)
             script_misuse.tell(
                 f"untracked {listed}",
-                f"this worker started at step {first_step} with the initial values of untracked variables that change "
-                f"between steps: {listed}. If the results depend on them, {TRACK_HINT}",
+                f"this worker started at step {self.first_step} with the initial values of untracked variables that "
+                f"change between steps: {listed}. If the results depend on them, {TRACK_HINT}",
             )
 
     def names(self) -> str:

@@ -1,6 +1,6 @@
 """Private APIs of torch that reknit uses. Importing this module does not import torch.
 
-``tests/core/test_torch_compat.py`` checks each of them against the installed version.
+``test_torch_compat.py`` checks them against the installed version.
 """
 
 # ruff: noqa: SLF001
@@ -65,6 +65,11 @@ own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = op
 def is_persistent(module: torch.nn.Module, buffer: str) -> bool:
     """Return whether ``state_dict`` includes the named buffer."""
     return buffer not in module._non_persistent_buffers_set
+
+
+def is_norm_layer(module: torch.nn.Module) -> bool:
+    """Return whether a module is a batch or instance normalization layer."""
+    return isinstance(module, sys.modules["torch"].nn.modules.batchnorm._NormBase)
 
 
 def uncompiled(module: torch.nn.Module) -> Any:

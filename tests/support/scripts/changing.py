@@ -13,6 +13,8 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune
 from torch.utils.data import TensorDataset
 
+import reknit
+
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
 STEPS = EPOCHS * -(-SAMPLES // (MICRO_BATCH * SLOTS))
 CHANGES = 5
@@ -125,9 +127,11 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
         model.requires_grad_(False)
         model.head.requires_grad_(True)
     criterion = nn.CrossEntropyLoss()
-    teacher, grown = copy.deepcopy(model) if case == "teacher" else None, 0
+    teacher = copy.deepcopy(model).requires_grad_(False) if case == "teacher" else None
+    values = reknit.Values(grown=0)
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
-    ring.track(model=model, optimizer=optimizer, **({"keeping": keeping} if keeping is not None else {}))
+    ring.track(model=model, optimizer=optimizer, criterion=criterion, values=values)
+    ring.track(**{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
     if keeping is not None:
         ring.merge("keeping.counted", "sum")
         ring.merge("keeping.seen", "sum")
@@ -150,13 +154,13 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
                 model.first.requires_grad_(False)
             else:
                 out = model(inputs if keeping is None else keeping(inputs, ids))
-                loss = criterion(out, labels) * (1 + 0.01 * grown)
+                loss = criterion(out, labels) * (1 + 0.01 * values.grown)
                 if teacher is not None:
                     loss = loss + F.mse_loss(out, teacher(inputs).detach())
                 step.backward(loss)
         optimizer.step()
         if case == "counter":
-            grown += 1
+            values.grown += 1
         if teacher is not None:
             with torch.no_grad():
                 for mean, now in zip(teacher.parameters(), model.parameters(), strict=True):

@@ -32,3 +32,18 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[Any]:
         values.weights[step.index % 2] += 0.05
     sums = [float(parameter.detach().double().sum()) for parameter in model.parameters()]
     return [values.begun, [number.hex() for number in (values.scale, *values.losses, *sums)]]
+
+
+def train_with_untracked_decay(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> None:
+    """Train with a learning rate that a joining worker gets wrong."""
+    model, forgotten_decay = net(), 1.0
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=100_000, seed=3):
+        for number, (x, y) in enumerate(step):
+            gate.pass_by(step.index, number)
+            time.sleep(pace)
+            step.backward(F.cross_entropy(model(x), y))
+        forgotten_decay *= 0.999
+        optimizer.param_groups[0]["lr"] = 0.1 * forgotten_decay
+        optimizer.step()

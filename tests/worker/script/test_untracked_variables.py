@@ -17,6 +17,7 @@ from torch.optim import lr_scheduler
 
 import reknit
 from reknit.config.child_process_env import Endpoint
+from reknit.events import WorkerRefused
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
@@ -58,6 +59,19 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         until(lambda: crew.caught_up("w3"), crew.story)
         crew.world("w0", "w2", "w3", planned=True)
         assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
+
+
+def test_worker_that_disagrees_names_its_untracked_variables(endpoint: Endpoint, tmp_path: Path) -> None:
+    with Crew(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as crew:
+        crew.start("w0", "w1", hold={"w1": (5, 0)})
+        crew.world("w0", "w1")
+        crew.held("w1")
+        crew.go("w1")
+        crew.start("w2")
+        until(lambda: crew.of(WorkerRefused), crew.story)
+        refusal = crew.of(WorkerRefused)[0]
+        assert refusal.worker == "w2"
+        assert "forgotten_decay" in refusal.reason
 
 
 def transfer(source: Tracked, target: Tracked) -> None:

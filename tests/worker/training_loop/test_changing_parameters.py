@@ -47,7 +47,7 @@ def test_a_crew_has_the_bits_of_one_worker_also_after_a_death_and_a_join(
 ) -> None:
     right = alone(SCRIPT, tmp_path, case=case)
     with Crew(endpoint, tmp_path, SCRIPT, case=case, pace=0.005) as crew:
-        crew.verifies = case in {"settings", "counter", "teacher"}  # kept by the script alone
+        crew.verifies = case in {"settings", "counter", "teacher"}
         crew.start("w0", "w1", "w2", hold={"w1": (CHANGES + 1, 0)})
         crew.world("w0", "w1", "w2")
         crew.held("w1")

@@ -294,7 +294,7 @@ class Buffers:
 
 def is_norm(module: torch.nn.Module) -> bool:
     """True for batch norm and its kin, whose buffers are running statistics that no gradient goes by."""
-    return isinstance(module, torch.nn.modules.batchnorm._NormBase)
+    return _torch_compat.is_norm_layer(module)
 
 
 def _form(tensor: torch.Tensor) -> Form:
