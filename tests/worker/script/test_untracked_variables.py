@@ -63,11 +63,15 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
 
 def test_worker_that_disagrees_names_its_untracked_variables(endpoint: Endpoint, tmp_path: Path) -> None:
     with Crew(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as crew:
+        crew.verifies = True
         crew.start("w0", "w1", hold={"w1": (5, 0)})
         crew.world("w0", "w1")
         crew.held("w1")
         crew.go("w1")
         crew.start("w2")
+        until(lambda: crew.caught_up("w2") or crew.of(WorkerRefused), crew.story)
+        if not crew.of(WorkerRefused):
+            crew.world("w0", "w1", "w2", planned=True)
         until(lambda: crew.of(WorkerRefused), crew.story)
         refusal = crew.of(WorkerRefused)[0]
         assert refusal.worker == "w2"
