@@ -17,7 +17,7 @@ from torch.optim import lr_scheduler
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.events import WorkerRefused
+from reknit.events import RingBroken, WorkerRefused
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
@@ -69,10 +69,15 @@ def test_worker_that_disagrees_names_its_untracked_variables(endpoint: Endpoint,
         crew.held("w1")
         crew.go("w1")
         crew.start("w2")
+
+        def broken() -> bool:
+            return any(event.generation == crew.generation for event in crew.of(RingBroken))
+
         until(lambda: crew.caught_up("w2") or crew.of(WorkerRefused), crew.story)
-        if not crew.of(WorkerRefused):
-            crew.world("w0", "w1", "w2", planned=True)
-        until(lambda: crew.of(WorkerRefused), crew.story)
+        while not crew.of(WorkerRefused):  # The worker resyncs after its first disagreements.
+            assert crew.generation < 8, crew.story()
+            crew.world("w0", "w1", "w2", planned=crew.generation == 1)
+            until(lambda: broken() or crew.of(WorkerRefused), crew.story)
         refusal = crew.of(WorkerRefused)[0]
         assert refusal.worker == "w2"
         assert "forgotten_decay" in refusal.reason
