@@ -17,7 +17,7 @@ from torch.optim import lr_scheduler
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.events import RingBroken, WorkerRefused
+from reknit.events import WorkerDiverged
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
@@ -61,26 +61,19 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
-def test_worker_that_disagrees_names_its_untracked_variables(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_joining_worker_names_the_untracked_variable_that_makes_it_diverge(
+    endpoint: Endpoint, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     with Crew(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as crew:
         crew.verifies = True
         crew.start("w0", "w1", hold={"w1": (5, 0)})
         crew.world("w0", "w1")
         crew.held("w1")
         crew.go("w1")
-        crew.start("w2")
-
-        def broken() -> bool:
-            return any(event.generation == crew.generation for event in crew.of(RingBroken))
-
-        until(lambda: crew.caught_up("w2") or crew.of(WorkerRefused), crew.story)
-        while not crew.of(WorkerRefused):  # The worker resyncs after its first disagreements.
-            assert crew.generation < 8, crew.story()
-            crew.world("w0", "w1", "w2", planned=crew.generation == 1)
-            until(lambda: broken() or crew.of(WorkerRefused), crew.story)
-        refusal = crew.of(WorkerRefused)[0]
-        assert refusal.worker == "w2"
-        assert "forgotten_decay" in refusal.reason
+        crew.join("w2", "w0", "w1")
+        until(lambda: crew.of(WorkerDiverged), crew.story)
+        assert crew.of(WorkerDiverged)[0].worker == "w2"
+    assert "forgotten_decay" in capfd.readouterr().err
 
 
 def transfer(source: Tracked, target: Tracked) -> None:
