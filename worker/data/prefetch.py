@@ -26,7 +26,7 @@ from torch._utils import ExceptionWrapper
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from reknit.runtime import log
+from reknit.runtime import _torch_compat, log
 from reknit.runtime.prctl import die_with_parent
 
 from .batches import Fetched
@@ -35,6 +35,7 @@ _log = log.get("loader")
 AHEAD = 64
 """Steps that are looked at for slots to be fetched ahead."""
 _OFTEN = 5
+_ExceptionWrapper = _torch_compat.exception_wrapper()
 _BY_VALUE = 32 << 10  # bytes: half of a pipe
 _DEEPEST = 3
 _MOST = 500
@@ -83,7 +84,7 @@ class LoaderFetch:
         self._at: Key = (0, 0, 0)
         self._urgent: list[Key] = []
         self._asked: set[Key] = set()
-        self._here: dict[Key, Fetched | ExceptionWrapper] = {}
+        self._here: dict[Key, Any] = {}  # Each value is a `Fetched` or a wrapped exception.
         self._iterator: Iterator[Any] | None = None
         self._marks: object = None
         self._epoch = -1
@@ -130,7 +131,7 @@ class LoaderFetch:
                 self._asked.discard(key)
                 raise
             self._asked.discard(tuple(number))
-            self._here[tuple(number)] = found[0] if isinstance(found[0], ExceptionWrapper) else Fetched(*found)
+            self._here[tuple(number)] = found[0] if isinstance(found[0], _ExceptionWrapper) else Fetched(*found)
         fetched = self._here.pop(key)
         if isinstance(fetched, Fetched):
             return fetched
@@ -144,10 +145,7 @@ class LoaderFetch:
     def close(self) -> None:
         """End the processes; what they have fetched is forgotten."""
         iterator, self._iterator = self._iterator, None
-        if iterator is not None:
-            with suppress(AttributeError):  # there are none
-                iterator._shutdown_workers()  # type: ignore[attr-defined]  # noqa: SLF001 - else when it is collected
-        self._loader._iterator = None  # noqa: SLF001 - persistent processes hang there
+        _torch_compat.stop_loader_processes(self._loader, iterator)
         self._urgent.clear()
         self._asked.clear()
         self._here.clear()

@@ -10,7 +10,6 @@ import functools
 import sys
 import time
 from collections.abc import Generator, Iterator
-from types import FrameType
 from typing import Any, assert_never
 
 from reknit.runtime.errors import UsageError
@@ -36,18 +35,23 @@ from reknit.worker.ring.tasks import (
 from reknit.worker.state.optimizer_metadata import added_already
 
 from .closure_reevaluation import further_pass
+from .exception_listener import ErrorListener
 from .leave_loop import Ending
 from .run_parts import Parts
-from .script import micro_batch_changes
-from .script.exception_listener import ErrorListener
 from .step_api import Step
-from .stream_position_state import take_position, with_position
+from .stream_position_state import position_bytes, take_position
+from .untracked_state import UntrackedVariables, is_check_due, script_variables, warn_not_restored
+
+
+def _script_variables() -> dict[str, Any]:
+    return script_variables(sys._getframe())  # noqa: SLF001 - It is documented.
 
 
 class Run(Parts):
     """The loop over the steps, as the main thread goes through it."""
 
     _brought: StateCopy | None = None  # a state that was received before the script had begun the step
+    _untracked: UntrackedVariables  # Set when the script asks for its first step.
 
     @functools.cached_property
     def ending(self) -> Ending:
@@ -59,22 +63,17 @@ class Run(Parts):
     def steps(self) -> Iterator[Step]:
         """See `Ring.steps`."""
         shared = self.shared
-        self.own.begin(sys._getframe().f_back)  # noqa: SLF001 - the script's
+        self._untracked = UntrackedVariables(_script_variables(), self._tracked)
         entered = self.take(None)
         if not isinstance(entered, Begin):
             raise AssertionError(f"a run begins with {entered}")  # noqa: TRY004 - a bug here, not a wrong argument
         slots = self.slots
-        slots.step = shared.since = entered.step
-        looks = 2
+        slots.step = shared.since = self._untracked.first_step = entered.step
+        looks, steps_done = 2, 0
         while slots.step < shared.total:
             sigterm.keep()
-            if looks or shared.weights.otherwise:
-                self.own.look(sys._getframe().f_back)  # noqa: SLF001
-            if looks == 1 and (stuck := self.own.stuck()):
-                self._say_once(
-                    f"{stuck} changes with each step and is not tracked: workers that come later, and resumed "
-                    "runs, begin with another one. Give it to ring.track"
-                )
+            if is_check_due(steps_done):
+                self._untracked.check(_script_variables())
             self.replica.begin(slots.step)
             if looks:  # at the beginning, and when the script has gone through a step
                 looks -= 1
@@ -93,6 +92,8 @@ class Run(Parts):
             step.check_finished()
             self.check.left(step.index)
             slots.step = step.index + 1
+            steps_done += 1
+        self._untracked.check(_script_variables())
         self.current = None
         self.ending.after_last_step()
 
@@ -100,6 +101,11 @@ class Run(Parts):
         """Seed for the step that begins, and have its epoch's order drawn if that is not known."""
         self.batches.begin(self.slots.step - self.accumulation.done)
         self._orders.begin(self.slots.step, self._engine.ledger)
+
+    def _changed_variables(self) -> str:
+        """Return the names of the untracked variables that have changed, for a message about a disagreement."""
+        self._untracked.check(_script_variables())
+        return self._untracked.names()
 
     def work_on(self, step: Step) -> Generator[Any]:
         """Compute slots as they are handed out until the step's result is there; yields micro-batches."""
@@ -119,7 +125,7 @@ class Run(Parts):
             step.passes += 1
             self.batches.settle(step.index, step.passes)
             return
-        self._enter(step, sys._getframe().f_back)  # noqa: SLF001 - the script's
+        self._enter(step)
         while not step.complete:
             match self.take(step):
                 case Compute(number, slot, orphan):
@@ -128,7 +134,7 @@ class Run(Parts):
                     yield from self._hand_out_apart(step, number, slot)
                     self.slots.end_audit(step, number, slot)
                 case Apply(number, result):
-                    yield from self._complete(step, number, result)
+                    self._apply(step, number, result)
                 case Begin(number):
                     self._jump(step, number)
                 case Done():
@@ -136,7 +142,7 @@ class Run(Parts):
                 case never:
                     assert_never(never)
 
-    def _enter(self, step: Step, frame: FrameType | None) -> None:
+    def _enter(self, step: Step) -> None:
         """The script has come to the loop over the micro-batches."""
         if self.accumulation.done:
             step.index = self.replica.position
@@ -146,22 +152,13 @@ class Run(Parts):
             self.replica.put_back(self._brought)
         self._brought = None
         self.replica.enter(step.index)
-        self.own.enter(step, frame)
         self.timeline.mark("step.script")
-
-    def _complete(self, step: Step, number: int, result: Result) -> Generator[Any]:
-        """The step's result is there."""
-        first = self.done == 0 or self.batches.ends_epoch(number - 1)
-        to_be_had = number == step.index and self.batches.auditable(number)
-        if step.given == 0 and to_be_had and self.own.wants_batch(number, first=first):
-            yield from self._once_more(step, number, 0)
-        self._apply(step, number, result)
 
     def _compute(self, step: Step, number: int, slot: int, *, orphan: bool) -> Generator[Any]:
         began = time.monotonic()
         yield from self._hand_out(step, number, slot)
         caught = ""
-        if self.slots.left_out(step) and self._bus is not None and self.own.goes_on:
+        if self.slots.left_out(step) and self._bus is not None:
             # for a reason that all workers share, or is it this one's?
             with ErrorListener(sys._getframe().f_back) as listener:  # noqa: SLF001 - the script's
                 yield from self._hand_out(step, number, slot, again=True)
@@ -171,12 +168,7 @@ class Run(Parts):
                 script_misuse.tell(
                     "caught", "the script has caught an error in a micro-batch, which was computed once more"
                 )
-        doubted = self.own.changed(number)
-        digest = self.slots.end(step, number, slot, told=doubted, caught=caught)
-        if doubted and (yield from self._once_more(step, number, slot)) != digest:
-            names = self.own.batches.put_back()
-            if (yield from self._once_more(step, number, slot)) == digest:
-                micro_batch_changes.refuse(number, names)
+        self.slots.end(step, number, slot, caught=caught)
         seconds = time.monotonic() - began
         self._gauge.slot_took(seconds)
         if orphan:
@@ -188,7 +180,6 @@ class Run(Parts):
         batch = self.slots.begin(step, number, slot, again=again)
         self.timeline.fetched(slot)
         self.check.handed_out(number)
-        self.own.watch()
         try:
             if not self.slots.empty:
                 yield batch
@@ -205,11 +196,6 @@ class Run(Parts):
         if not self.slots.empty:
             yield batch
         self.timeline.computed()
-
-    def _once_more(self, step: Step, number: int, slot: int) -> Generator[Any, None, int]:
-        """Have a slot computed again whose gradient is not used; returns its digest."""
-        yield from self._hand_out_apart(step, number, slot)
-        return self.slots.end_apart(step, number, slot)
 
     def _jump(self, step: Step, number: int) -> None:
         """A state was received: that before another step, or before this one."""
@@ -242,12 +228,11 @@ class Run(Parts):
         self.check.applied(number, summary, logged=bool(whole.metrics), finite=not whole.nonfinite)
         self.shared.enter("user")
 
-    def _take_data(self, sent: bytes, step: int) -> bytes:
-        """The state before `step` has come, with where the run stands in its data, and variables of the script's."""
-        script = take_position(self.batches, sent, step)
+    def _take_data(self, sent: bytes, step: int) -> None:
+        """Restore the position in the data that came with the state before `step`."""
+        warn_not_restored(take_position(self.batches, sent, step))
         if self.batches.over():
             self.shared.run_out(step)
-        return script
 
     def take(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
         """Next work for the loop; copies, loads and restores are done on the way. `Begin`: the state is that step's."""
@@ -263,20 +248,17 @@ class Run(Parts):
                     self._engine.come_back()
                 case Restore():
                     self.replica.restore(self._engine.ledger)
-                    self.own.restore(self._take_data(self.replica.origin.script, self.replica.position))
+                    self._take_data(self.replica.origin.script, self.replica.position)
                 case Load(copy):
-                    self.replica.load(copy, self._engine.ledger, self.own.changing())
-                    self.own.expect(self._take_data(copy.script, copy.step))
+                    self.replica.load(copy, self._engine.ledger, self._changed_variables())
+                    self._take_data(copy.script, copy.step)
                     if step is not None:
                         self.replica.begin(copy.step)
-                        self.own.take_over()
                     else:
                         self._brought = copy
                     return Begin(copy.step)
                 case Copy(number):
-                    self.replica.copy_for_learners(
-                        number, self._engine.ledger, lambda: with_position(self.batches, self.own.export())
-                    )
+                    self.replica.copy_for_learners(number, self._engine.ledger, lambda: position_bytes(self.batches))
                 case Verify(number):
                     self.replica.verify(number)
                 case Compute() | Audit() | Apply() | Begin() | Done() as work:
