@@ -8,26 +8,26 @@ belong to its slot, so it does not matter in which process, nor whether it was f
 from __future__ import annotations
 
 import ctypes
+import functools
 import inspect
 import itertools
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
-from types import ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
 import numpy as np
 import torch
 import xxhash
-from torch._utils import ExceptionWrapper
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from reknit.runtime import _torch_compat, log
 from reknit.runtime.prctl import die_with_parent
+from reknit.worker.process.object_walker import walk
 
 from .batches import Fetched
 
@@ -39,10 +39,11 @@ _ExceptionWrapper = _torch_compat.exception_wrapper()
 _BY_VALUE = 32 << 10  # bytes: half of a pipe
 _DEEPEST = 3
 _MOST = 500
-_FEW = 64
 _SMALL = 1 << 16
 """Bytes of an array that are looked at; of a larger one nothing tells that it was changed in place."""
 _PLAIN = (type(None), bool, int, float, complex, str, bytes)
+# Through a function or a method, the walk would reach objects that change in every step, such as a Trainer.
+_OPAQUE = (*_PLAIN, torch.Tensor, np.ndarray, ModuleType, type, FunctionType, MethodType, functools.partial)
 _begin: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """As torch has it: the script's own loaders may be watched."""
 Key = tuple[int, int, int]
@@ -214,7 +215,7 @@ class _Slots(Dataset[Any]):
         except Exception:
             if info is None:
                 raise
-            return wanted.key, ExceptionWrapper(where=f"in loader process {info.id}")
+            return wanted.key, _ExceptionWrapper(where=f"in loader process {info.id}")
         return wanted.key, found.batch, found.size, found.doubt, found.about
 
 
@@ -268,33 +269,18 @@ class _Same:
 
 
 def _dataset_marks(roots: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return a value that changes when the script modifies the dataset of which the loader processes hold a copy.
-
-    Numbers and strings are compared by value, tensors by version, and other objects by identity.
-    """
+    """Return marks of what hangs on objects: numbers and text by value, tensors by version, the rest by identity."""
     found: list[object] = []
-    seen: set[int] = set()
-    todo = [(value, 0) for value in roots.values()]
-    while todo and len(found) < _MOST:
-        value, depth = todo.pop()
+    for _, _, value in walk(roots, _DEEPEST, lambda one: not isinstance(one, _OPAQUE), _MOST):
         if isinstance(value, _PLAIN):
             found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
             continue
         found.append(_Same(value))
-        if id(value) in seen or depth >= _DEEPEST or isinstance(value, (ModuleType, type)):
-            continue
-        seen.add(id(value))
         match value:
             case torch.Tensor():
-                found.append(0 if value.is_inference() else value._version)  # noqa: SLF001 - it has no public name
+                found.append(_torch_compat.tensor_version(value))
             case np.ndarray():
                 found.append(value.size if value.nbytes > _SMALL else xxhash.xxh3_64_intdigest(value.tobytes()))
-            case dict():
+            case dict() | list() | tuple() | set():
                 found.append(len(value))
-                todo += [(item, depth + 1) for item in itertools.islice(value.values(), _FEW)]
-            case list() | tuple() | set():
-                found.append(len(value))
-                todo += [(item, depth + 1) for item in itertools.islice(value, _FEW)]
-            case _:
-                todo += [(item, depth + 1) for item in getattr(value, "__dict__", {}).values()]
     return tuple(found)

@@ -20,7 +20,7 @@ import importlib
 import itertools
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -28,12 +28,10 @@ import msgspec
 import numpy as np
 import torch
 import xxhash
-from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader
-from torch.utils.data._utils import worker as torch_worker
 
 from reknit.events import Content
-from reknit.runtime import msgpack_codec
+from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.sampling import stream_position
 from reknit.sampling.sample_order import Course, slot_seed
@@ -238,7 +236,7 @@ class Split:
         info = info or Info(part if own else 0, self.parts if own else 1, slot_seed(self._root, epoch, part), data)
         info.dataset = data
         if self._prepare is not None:
-            with _as_part(info):
+            with _torch_compat.worker_info(info):
                 self._prepare(info.part)
         if not own and self.parts > 1:
             data = self._by_node(data, rank=part, world_size=self.parts)
@@ -249,7 +247,7 @@ class Split:
         whose = data if callable(getattr(data, "load_state_dict", None)) else None
         if state is not None and whose is not None:
             whose.load_state_dict(state)
-        with _as_part(info):
+        with _torch_compat.worker_info(info):
             iterator = iter(data)
         if whose is None and callable(getattr(iterator, "load_state_dict", None)):
             whose = iterator
@@ -268,22 +266,12 @@ def _by_node(dataset: Any) -> Any:
 
 def _read(iterator: Iterator[Any], info: Info | None) -> Iterator[Any]:
     while True:
-        with _as_part(info):
+        with _torch_compat.worker_info(info):
             try:
                 sample = next(iterator)
             except StopIteration:
                 return
         yield sample
-
-
-@contextmanager
-def _as_part(info: Info | None) -> Iterator[None]:
-    before = torch_worker._worker_info  # noqa: SLF001 - where `get_worker_info` looks
-    torch_worker._worker_info = info  # type: ignore[assignment]  # noqa: SLF001
-    try:
-        yield
-    finally:
-        torch_worker._worker_info = before  # noqa: SLF001
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -327,7 +315,7 @@ class StreamReader:
         if not items:
             return Fetched(None, 0, about=about)
         if self._collate is not None or self._whole:
-            items = tree_map(_own, items)  # the script may change them, and they may be wanted once more
+            items = _torch_compat.tree_map(_own, items)  # the script may change them, and they may be wanted once more
         if self._whole:
             return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
         return msgspec.structs.replace(self._collated.collated(items), about=about)

@@ -14,7 +14,6 @@ import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import dtype_named
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.runtime import _torch_compat
 
 from .serialization import capture
 from .tracked import Tracked
