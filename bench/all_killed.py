@@ -29,7 +29,7 @@ from harness.job import Job, Log, wait_for
 from harness.offspring import Offspring
 from harness.steplog import Reader, newest, restarted_at
 
-from reknit.events import CheckpointRestored, JobFinished, NodePulse, WorkerRegistered, WorkerStarted, WorldChanged
+from reknit.events import CheckpointRestored, JobFinished, NodeHeartbeat, WorkerRegistered, WorkerStarted, WorldChanged
 
 BAR_SECONDS = 3.0
 """Seconds to the next step at most."""
@@ -57,7 +57,7 @@ def run(model: str, epochs: int, kills: int, draw: random.Random) -> tuple[str, 
             copied: dict[str, int] = {}
 
             def hear(_job: str, pulse: Any) -> None:
-                if isinstance(pulse, NodePulse):
+                if isinstance(pulse, NodeHeartbeat):
                     copied[pulse.node] = pulse.copied
 
             bus.call(lambda b: b.pulses(hear))

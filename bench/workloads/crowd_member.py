@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from reknit.events import NodePulse, Pulse, WorkerPulse, WorldChanged, heartbeats, kind_of
+from reknit.events import NodeHeartbeat, Pulse, WorkerHeartbeat, WorldChanged, heartbeats, kind_of
 from reknit.events.subjects import LIVE, ROOT, heartbeat_subject
 from reknit.runtime import msgpack_codec
 
@@ -196,7 +196,7 @@ class Crowd:
             others = list(self._nodes)
             mine = others.index(node)
             watched = [others[(mine + i) % len(others)] for i in range(1, 1 + _RTT_SUBJECTS)]
-            return NodePulse(
+            return NodeHeartbeat(
                 node=node,
                 workers=dict.fromkeys((w for w in self._nodes[node] if w in self.clients), "S"),
                 load=1.0,
@@ -204,7 +204,7 @@ class Crowd:
                 rtt={other: round(self._draw.uniform(0.2, 2.0), 3) for other in watched},
             )
         step = int(ran / STEP_SECONDS)
-        return WorkerPulse(
+        return WorkerHeartbeat(
             worker=name,
             incarnation=1,
             generation=self._generation,

@@ -21,7 +21,7 @@ from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import reduction
 from reknit.worker.collective.pieces import Section, Shape
 from reknit.worker.collective.reduction import route
-from reknit.worker.collective.step_agreement import Settled, Wishes
+from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.connect_neighbours import link_next, take_previous
 from reknit.worker.links.link import Link
 from reknit.worker.links.listener import Listener
@@ -125,7 +125,7 @@ class RingPeer:
             result=result,
             chain=self._chain,
             own=lambda: self._own,
-            wishes=lambda: Wishes(chain=self._chain),
+            wishes=lambda: StepRequests(chain=self._chain),
             settle=lambda wishes: Settled(self._owners, chain=wishes.chain),
         )
         _, self._chain = work.run()

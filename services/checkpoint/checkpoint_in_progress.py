@@ -16,7 +16,7 @@ PATIENCE_AFTER_END = 15.0  # the same once the run is finished: its workers only
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Flight:
+class PendingCheckpoint:
     """A checkpoint that was asked for and is not committed yet."""
 
     checkpoint: str  # its id
@@ -45,7 +45,7 @@ class Flight:
     fault: str = ""  # why it cannot become a checkpoint, in words; empty if it can
 
 
-def without(flight: Flight | None, gone: set[str], members: Mapping[str, int]) -> Flight | None:
+def without(flight: PendingCheckpoint | None, gone: set[str], members: Mapping[str, int]) -> PendingCheckpoint | None:
     """Note who of a checkpoint's writers left the world."""
     if flight is None:
         return None
@@ -54,7 +54,7 @@ def without(flight: Flight | None, gone: set[str], members: Mapping[str, int]) -
     return dataclasses.replace(flight, gone=before | gone)
 
 
-def contradiction(flight: Flight, event: CheckpointWritten | CheckpointHeld) -> str:
+def contradiction(flight: PendingCheckpoint, event: CheckpointWritten | CheckpointHeld) -> str:
     """Say how a writer's state differs from that of the others, empty if it does not."""
     said = (event.step, event.chunks, event.chain)
     if said != (flight.step, flight.chunks, flight.chain):
@@ -70,24 +70,24 @@ def contradiction(flight: Flight, event: CheckpointWritten | CheckpointHeld) -> 
     return ""
 
 
-def missing(flight: Flight) -> tuple[int, ...]:
+def missing(flight: PendingCheckpoint) -> tuple[int, ...]:
     """Return the numbers of the files that are not there yet; empty before the first one told how many there are."""
     if flight.step < 0:
         return ()
     return tuple(number for number in file_numbers(flight.chunks) if number not in flight.files)
 
 
-def complete(flight: Flight) -> bool:
+def complete(flight: PendingCheckpoint) -> bool:
     """True when every file is durable."""
     return flight.step >= 0 and not missing(flight)
 
 
-def on_disk(flight: Flight) -> bool:
+def on_disk(flight: PendingCheckpoint) -> bool:
     """True when every file is on its node's disk, whether the object store has it or not."""
     return flight.step >= 0 and len(flight.waits) == len(file_numbers(flight.chunks))
 
 
-def covered(flight: Flight, step: int) -> bool:
+def covered(flight: PendingCheckpoint, step: int) -> bool:
     """True when the ledger has every step that this state has seen.
 
     Should all workers be lost, a run goes on from this state: a step that is in its weights and not in the ledger could
@@ -96,12 +96,12 @@ def covered(flight: Flight, step: int) -> bool:
     return step >= flight.step
 
 
-def orphans(flight: Flight) -> tuple[int, ...]:
+def orphans(flight: PendingCheckpoint) -> tuple[int, ...]:
     """Return the numbers of missing files whose writer is gone."""
     return tuple(number for number in missing(flight) if flight.owners.get(number, "") in flight.gone)
 
 
-def reassign(flight: Flight) -> dict[str, tuple[int, ...]]:
+def reassign(flight: PendingCheckpoint) -> dict[str, tuple[int, ...]]:
     """Share the orphaned files among those who still hold a copy; empty if nobody does."""
     left = [worker for worker in flight.writers if worker not in flight.gone]
     if not left:
@@ -109,7 +109,7 @@ def reassign(flight: Flight) -> dict[str, tuple[int, ...]]:
     return {worker: numbers for worker, numbers in assign(orphans(flight), left).items() if numbers}
 
 
-def missing_in_words(flight: Flight) -> str:
+def missing_in_words(flight: PendingCheckpoint) -> str:
     """Return what is missing and who owes it, for people."""
     if flight.step < 0:
         return "no worker has written anything"

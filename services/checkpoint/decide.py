@@ -21,17 +21,17 @@ from reknit.events import (
     CheckpointWritten,
     Event,
     StepsCommitted,
-    WorkerPulse,
+    WorkerHeartbeat,
 )
 from reknit.events.subjects import STRIDE
 from reknit.runtime import msgpack_codec
-from reknit.service_runner.reducer_types import Decision, Opening, Out, Told
+from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, TraceStart
 
 from .checkpoint_in_progress import (
     PATIENCE,
     PATIENCE_AFTER_END,
     PATIENCE_UPLOAD,
-    Flight,
+    PendingCheckpoint,
     complete,
     covered,
     missing_in_words,
@@ -74,10 +74,10 @@ class Sweep:
     after: str  # what it follows; two sweeps after different events are two
 
 
-def decide(view: View, told: Told) -> Decision[View]:
+def decide(view: View, told: ReducerInput) -> Decision[View]:
     """Take in one input; while the log is replayed nothing is asked for."""
     event = told.event
-    if isinstance(event, WorkerPulse):
+    if isinstance(event, WorkerHeartbeat):
         heard = hear(view, event)
         by_steps = heard is not view and view.spec is not None and view.spec.checkpoint_every_steps > 0
         return Decision(heard, wake=0.0 if by_steps else None)
@@ -107,7 +107,7 @@ def decide(view: View, told: Told) -> Decision[View]:
     return Decision(view, out, reason, do)
 
 
-def _next(view: View, now: float) -> tuple[tuple[Out, ...], tuple[object, ...], str]:
+def _next(view: View, now: float) -> tuple[tuple[Publication, ...], tuple[object, ...], str]:
     """Return what to publish, what to do and why."""
     refusals = tuple(_failure(checkpoint, "another checkpoint is being written") for checkpoint in view.refused)
     flight = view.flight
@@ -120,7 +120,7 @@ def _next(view: View, now: float) -> tuple[tuple[Out, ...], tuple[object, ...], 
             checkpoint=checkpoint, at_step=wanted.at_step, reason=wanted.reason, final=wanted.final
         )
         reason = f"checkpoint {checkpoint} asked for, not before step {wanted.at_step}: {wanted.reason}"
-        asked = Out(request, id=checkpoint, opens=Opening("checkpoint.asked"))
+        asked = Publication(request, id=checkpoint, opens=TraceStart("checkpoint.asked"))
         return (*refusals, asked), (), reason
     fault = _fault(view, flight, now)
     if fault:
@@ -135,12 +135,12 @@ def _next(view: View, now: float) -> tuple[tuple[Out, ...], tuple[object, ...], 
             checkpoint=flight.checkpoint, at_step=flight.step, reason=f"{gone} is gone", reassigned=parts
         )
         key = xxhash.xxh3_64_hexdigest(msgpack_codec.pack(sorted(parts.items())))
-        out = Out(again, id=f"{flight.checkpoint}-{key}", trace=flight.trace)
+        out = Publication(again, id=f"{flight.checkpoint}-{key}", trace=flight.trace)
         return (*refusals, out), (), f"{flight.checkpoint}: {gone} is gone, its files go to {', '.join(parts)}"
     return refusals, (), ""
 
 
-def _fault(view: View, flight: Flight, now: float) -> str:
+def _fault(view: View, flight: PendingCheckpoint, now: float) -> str:
     if flight.fault:
         return flight.fault
     if complete(flight) and covered(flight, view.ledger):
@@ -162,23 +162,25 @@ def _fault(view: View, flight: Flight, now: float) -> str:
     return ""
 
 
-def _is_superseded(view: View, flight: Flight) -> bool:
+def _is_superseded(view: View, flight: PendingCheckpoint) -> bool:
     """Return whether the job stops before the step for which this checkpoint was requested."""
     return view.ending and not flight.fault and not flight.final and flight.step < 0 and view.reached < flight.at_step
 
 
-def _failure(checkpoint: str, reason: str, flight: Flight | None = None, *, superseded: bool = False) -> Out:
+def _failure(
+    checkpoint: str, reason: str, flight: PendingCheckpoint | None = None, *, superseded: bool = False
+) -> Publication:
     step = flight.step if flight else -1
     failed = CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, superseded=superseded)
-    return Out(failed, id=f"{checkpoint}-failed", trace=flight.trace if flight else "", error=reason)
+    return Publication(failed, id=f"{checkpoint}-failed", trace=flight.trace if flight else "", error=reason)
 
 
-def _commit(view: View, flight: Flight) -> Commit:
+def _commit(view: View, flight: PendingCheckpoint) -> Commit:
     assert view.spec is not None
     return Commit(view.spec.checkpoint_dir, _draft(view, flight, flight.files), flight.began_at, flight.trace)
 
 
-def _draft(view: View, flight: Flight, files: Mapping[int, StoredFile]) -> bytes:
+def _draft(view: View, flight: PendingCheckpoint, files: Mapping[int, StoredFile]) -> bytes:
     spec, terms, course = view.spec, view.terms, view.course
     assert spec is not None
     draft = Manifest(

@@ -36,15 +36,15 @@ from reknit.events import (
     Terms,
     WorkerDying,
     WorkerExited,
+    WorkerHeartbeat,
     WorkerLeaving,
-    WorkerPulse,
     WorkerRegistered,
     WorldChanged,
 )
 from reknit.run import lifecycle
-from reknit.sampling.sample_order import Course, known_course
+from reknit.sampling.sample_order import SampleSchedule, known_course
 
-from .checkpoint_in_progress import Flight, contradiction, without
+from .checkpoint_in_progress import PendingCheckpoint, contradiction, without
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -79,8 +79,10 @@ class View:
     leaving: Mapping[str, int] = dataclasses.field(default_factory=dict)  # worker -> incarnation that asked to leave
     # lives that leave, whose last checkpoint could not be written: it is not tried again for them.
     final: frozenset[tuple[str, int]] = frozenset()
-    flight: Flight | None = None  # the checkpoint being made
-    last: Flight | None = None  # the next one: of the run's end, or beside one that workers took of a measured state
+    flight: PendingCheckpoint | None = None  # the checkpoint being made
+    last: PendingCheckpoint | None = (
+        None  # the next one: of the run's end, or beside one that workers took of a measured state
+    )
     # committed steps -> what `--keep-best` names, of states that no newer checkpoint follows
     measured: Mapping[int, float] = dataclasses.field(default_factory=dict)
     kept: tuple[str, ...] = ()  # ids of the committed ones of this run that are not deleted
@@ -114,7 +116,7 @@ class View:
         return bool(self.going)
 
     @property
-    def course(self) -> Course | None:
+    def course(self) -> SampleSchedule | None:
         """The run's course over its data; None before its workers told it."""
         return known_course(self.terms)
 
@@ -159,7 +161,7 @@ def see(view: View, event: Event, now: float, trace: str = "") -> View:  # noqa:
     return view
 
 
-def hear(view: View, pulse: WorkerPulse) -> View:
+def hear(view: View, pulse: WorkerHeartbeat) -> View:
     """Take in a heartbeat: how far the run is."""
     if pulse.generation != view.generation or pulse.committed <= view.beaten:
         return view
@@ -243,7 +245,7 @@ def _requested(view: View, event: CheckpointRequested, now: float, trace: str) -
         marked_at=now,
         # where all leave the ring ends with it; else others go on for a while, and may be told to leave too
         final=view.final | view.going if event.final and len(view.going) == len(view.members) else view.final,
-        flight=Flight(
+        flight=PendingCheckpoint(
             event.checkpoint, event.at_step, event.reason, final=event.final, trace=trace, began_at=now, moved_at=now
         ),
     )
@@ -269,7 +271,7 @@ def _heard_of_files(view: View, event: CheckpointWritten | CheckpointHeld, now: 
         # one may have gone, or come back without a copy, before anybody told of this checkpoint
         left = frozenset(worker for worker in event.writers if not _holds(view, worker, event.generation))
         why = "the run is over" if ends else "its state was measured"
-        flights.append(Flight(event.checkpoint, event.step, why, began_at=now, moved_at=now, gone=left))
+        flights.append(PendingCheckpoint(event.checkpoint, event.step, why, began_at=now, moved_at=now, gone=left))
         if ends:
             dropped = {one.checkpoint for one in (view.flight, view.last) if one is not None and one not in flights}
             everybody = view.final | frozenset(view.members.items())
@@ -322,7 +324,7 @@ def _told(view: View, event: CheckpointWritten | CheckpointHeld, now: float) -> 
     return dataclasses.replace(view, flight=flight, mark=max(view.mark, event.step), step=max(view.step, event.step))
 
 
-def _first_told(view: View, flight: Flight, event: CheckpointWritten | CheckpointHeld) -> Flight:
+def _first_told(view: View, flight: PendingCheckpoint, event: CheckpointWritten | CheckpointHeld) -> PendingCheckpoint:
     writers = event.writers or tuple(view.members) or (event.worker,)
     parts = assign(file_numbers(event.chunks), writers)
     return dataclasses.replace(

@@ -18,16 +18,24 @@ from reknit.events import (
     JobFinished,
     JobInexact,
     JobScaled,
+    NodeHeartbeat,
     NodeHeld,
-    NodePulse,
     TargetsSet,
     WorkerFailed,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerRefused,
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.service_runner.reducer_types import Decision, Disconnected, Opening, Out, Tick, Told, not_on_the_way
+from reknit.service_runner.reducer_types import (
+    Decision,
+    Disconnected,
+    Publication,
+    ReducerInput,
+    Tick,
+    TraceStart,
+    not_on_the_way,
+)
 
 from . import restart_mode
 from .detection.failure_batching import BURST, CHECK_WAIT, LONGEST_BURST, SETTLE, UNSTABLE_WAIT, relink_wait, removable
@@ -36,7 +44,7 @@ from .detection.signs_of_life import disconnected, hear, is_cut_off, is_silent, 
 from .log_fold.log_fold import read
 from .state import trace_of_change
 from .state.damping import Kept
-from .state.view import Check, Life, Node, Record, Sight, View, Worker
+from .state.view import Check, LocalObservations, LogState, Node, View, Worker, WorkerIncarnation
 from .world import preventive_actions
 from .world.candidates import JOIN_PATIENCE, JOIN_WINDOW, joiners, kept_out, outside
 from .world.dataset_or_script_mismatch import strangers
@@ -68,7 +76,7 @@ class Dial:
     incarnation: int
     address: str
 
-    def failed(self, job: str, observer: str, error: str, *, refused: bool, unique: str) -> Out:
+    def failed(self, job: str, observer: str, error: str, *, refused: bool, unique: str) -> Publication:
         """Say that nobody is there; `unique` tells one time from another."""
         event = WorkerUnreachable(
             worker=self.worker,
@@ -80,15 +88,15 @@ class Dial:
         )
         # Refused is final, so the first to say it says it for all; no answer may come and go.
         unique = "refused" if refused else unique
-        return Out(event, id=f"unreachable/{job}/{self.worker}/{self.incarnation}/{unique}")
+        return Publication(event, id=f"unreachable/{job}/{self.worker}/{self.incarnation}/{unique}")
 
 
-def decide(view: View, told: Told) -> Decision[View]:
+def decide(view: View, told: ReducerInput) -> Decision[View]:
     """Take one input."""
     what = told.event
-    if isinstance(what, WorkerPulse | NodePulse):
+    if isinstance(what, WorkerHeartbeat | NodeHeartbeat):
         # A changed reachability report needs a prompt decision. Other heartbeats wait for the next tick or event.
-        changed = isinstance(what, NodePulse) and told_of(view.sight, what.node) != report_in(what)
+        changed = isinstance(what, NodeHeartbeat) and told_of(view.sight, what.node) != report_in(what)
         view = dataclasses.replace(view, pending_heartbeats=(*view.pending_heartbeats, (what, told.now)))
         if changed or len(view.pending_heartbeats) >= HEARTBEAT_BATCH:
             view = _apply_heartbeats(view)
@@ -113,14 +121,14 @@ def _apply_heartbeats(view: View) -> View:
     )
 
 
-def _absorb(view: View, event: Event, told: Told) -> Decision[View]:
+def _absorb(view: View, event: Event, told: ReducerInput) -> Decision[View]:
     record = restart_mode.apply(read(view.record, event, told.seq, told.at), event)
     if record is view.record:
         return Decision(view)
     sight = notice(record, view.sight, event, told.now)
     sight = trace_of_change.note(record, sight, event, told.trace, told.wall)
     if record.run != view.record.run:
-        sight = Sight(heard=sight.heard)
+        sight = LocalObservations(heard=sight.heard)
     return Decision(dataclasses.replace(view, record=record, sight=sight), wake=DRAIN)
 
 
@@ -154,18 +162,20 @@ def _conclude_restart_mode(view: View, now: float) -> Decision[View]:
         case JobFinished():
             return _ask(view, [*outs, _finished_out(view, proposal)], now, proposal.reason)
         case WorkerFailed():
-            failed = Opening("worker.died", proposal.error)
-            outs.append(Out(proposal, id=f"failed/{view.job}/{proposal.worker}/{proposal.incarnation}", opens=failed))
+            failed = TraceStart("worker.died", proposal.error)
+            outs.append(
+                Publication(proposal, id=f"failed/{view.job}/{proposal.worker}/{proposal.incarnation}", opens=failed)
+            )
             return _ask(view, outs, now, proposal.error)
         case WorldChanged():
             ident = f"world/{view.job}/{proposal.generation}/{view.proposer}"
-            started = Opening("ranks.started") if proposal.status == "running" else None
-            outs.append(Out(proposal, id=ident, expect_last=record.world_seq, opens=started))
+            started = TraceStart("ranks.started") if proposal.status == "running" else None
+            outs.append(Publication(proposal, id=ident, expect_last=record.world_seq, opens=started))
             return _ask(view, outs, now, proposal.reason)
     return _ask(view, outs, now, "")
 
 
-def _node_outs(view: View, now: float) -> list[Out]:
+def _node_outs(view: View, now: float) -> list[Publication]:
     """Return the events about lost, quarantined and unlisted nodes, which both modes publish."""
     record = view.record
     outs = [_lost(view, node) for node in _lost_nodes(record, view.sight, now)]
@@ -174,9 +184,9 @@ def _node_outs(view: View, now: float) -> list[Out]:
     return outs + [_unlisted(view, node) for node in unlisted(record)]
 
 
-def _finished_out(view: View, end: JobFinished) -> Out:
-    failed = Opening("run.failed", end.reason) if end.outcome == "failed" else None
-    return Out(end, id=f"finished/{view.job}/{end.run}", opens=failed)
+def _finished_out(view: View, end: JobFinished) -> Publication:
+    failed = TraceStart("run.failed", end.reason) if end.outcome == "failed" else None
+    return Publication(end, id=f"finished/{view.job}/{end.run}", opens=failed)
 
 
 def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
@@ -201,7 +211,7 @@ def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
     elif (asked := preventive_actions.due(record, now + view.sight.ahead)) is not None and not verdict.gone:
         reason = f"{asked.alert}: {asked.reason}"
         newest = record.scale_seq if isinstance(asked, JobScaled) else record.drain_seq
-        outs.append(Out(asked, id=f"foreseen/{view.job}/{asked.alert}", expect_last=newest))
+        outs.append(Publication(asked, id=f"foreseen/{view.job}/{asked.alert}", expect_last=newest))
     if end is None and (wanted := propose_targets(view)) is not None:
         reason = "; ".join(filter(None, [reason, wanted.reason]))
         outs.append(_targets_out(view, wanted))
@@ -210,11 +220,11 @@ def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
     return dataclasses.replace(decision, state=view, do=dials, wake=_alarm(record, view.sight, verdict, now))
 
 
-def _world_out(view: View, world: WorldChanged, *, verdict: Verdict | None) -> Out:
+def _world_out(view: View, world: WorldChanged, *, verdict: Verdict | None) -> Publication:
     trace, opens = "", None
     if verdict is not None:  # else it ends a run, and tells nothing that was not told
         trace, opens = trace_of_change.of_world(view.record, view.sight, world, frozenset(verdict.dead))
-    return Out(
+    return Publication(
         world,
         id=f"world/{view.job}/{world.generation}/{view.proposer}",
         expect_last=view.record.world_seq,
@@ -224,17 +234,21 @@ def _world_out(view: View, world: WorldChanged, *, verdict: Verdict | None) -> O
     )
 
 
-def _targets_out(view: View, wanted: TargetsSet) -> Out:
+def _targets_out(view: View, wanted: TargetsSet) -> Publication:
     spread = xxhash.xxh3_64_hexdigest(repr(sorted(wanted.targets.items())).encode())
-    return Out(wanted, id=f"targets/{view.job}/{view.record.targets_seq}/{spread}", expect_last=view.record.targets_seq)
+    return Publication(
+        wanted, id=f"targets/{view.job}/{view.record.targets_seq}/{spread}", expect_last=view.record.targets_seq
+    )
 
 
-def _refusal(view: View, life: Life, why: str) -> Out:
+def _refusal(view: View, life: WorkerIncarnation, why: str) -> Publication:
     event = WorkerRefused(worker=life[0], incarnation=life[1], reason=why)
-    return Out(event, id=f"refused/{view.job}/{life[0]}/{life[1]}", trace=view.sight.comes.get(life[0], ""), error=why)
+    return Publication(
+        event, id=f"refused/{view.job}/{life[0]}/{life[1]}", trace=view.sight.comes.get(life[0], ""), error=why
+    )
 
 
-def _inexact(view: View, life: Life, why: str) -> Out:
+def _inexact(view: View, life: WorkerIncarnation, why: str) -> Publication:
     worker, incarnation = life
     known = view.record.workers.get(worker)
     event = JobInexact(
@@ -244,10 +258,10 @@ def _inexact(view: View, life: Life, why: str) -> Out:
         node=known.node if known is not None else "",
         difference=why,
     )
-    return Out(event, id=f"inexact/{view.job}/{worker}/{incarnation}")
+    return Publication(event, id=f"inexact/{view.job}/{worker}/{incarnation}")
 
 
-def _lost_nodes(record: Record, sight: Sight, now: float) -> list[Node]:
+def _lost_nodes(record: LogState, sight: LocalObservations, now: float) -> list[Node]:
     """Nodes whose agents cannot say any more that they left: silent for long, with no process that lives."""
     if is_cut_off(sight, now):
         return []
@@ -260,7 +274,7 @@ def _lost_nodes(record: Record, sight: Sight, now: float) -> list[Node]:
     ]
 
 
-def _lost_outside(record: Record, sight: Sight, now: float) -> list[Worker]:
+def _lost_outside(record: LogState, sight: LocalObservations, now: float) -> list[Worker]:
     """Workers outside the world that went with their machine: nobody refuses a dial there, and no world names them."""
     if is_cut_off(sight, now):
         return []
@@ -274,7 +288,7 @@ def _lost_outside(record: Record, sight: Sight, now: float) -> list[Worker]:
     ]
 
 
-def _out_of_reach(view: View, worker: Worker) -> Out:
+def _out_of_reach(view: View, worker: Worker) -> Publication:
     event = WorkerUnreachable(
         worker=worker.worker,
         incarnation=worker.incarnation,
@@ -283,27 +297,27 @@ def _out_of_reach(view: View, worker: Worker) -> Out:
         error=f"neither it nor its agent was heard for {LOST_AFTER:.0f} s ({worker.unreachable})",
         observer=view.proposer,
     )
-    return Out(event, id=f"unreachable/{view.job}/{worker.worker}/{worker.incarnation}/lost")
+    return Publication(event, id=f"unreachable/{view.job}/{worker.worker}/{worker.incarnation}/lost")
 
 
-def _lost(view: View, node: Node) -> Out:
+def _lost(view: View, node: Node) -> Publication:
     # Its arrival and the generation make the id: said once for each time it was there, whoever says it.
     reason = "its agent is gone and none of its processes lives"
     event = AgentLeft(node=node.node, reason=reason, arrival=node.seq, lost=True)
-    return Out(event, id=f"lost/{view.job}/{node.node}/{node.seq}/{view.record.generation}")
+    return Publication(event, id=f"lost/{view.job}/{node.node}/{node.seq}/{view.record.generation}")
 
 
-def _unlisted(view: View, node: Node) -> Out:
+def _unlisted(view: View, node: Node) -> Publication:
     # The sequence of its arrival makes the id: asked once for each time that it joined.
     asked = DrainAsked(target=node.node, reason=f"{node.host or node.node} is not in the list of hosts")
-    return Out(asked, id=f"unlisted/{view.job}/{node.node}/{node.seq}")
+    return Publication(asked, id=f"unlisted/{view.job}/{node.node}/{node.seq}")
 
 
-def _is_news(record: Record, node: str, why: Kept) -> bool:
+def _is_news(record: LogState, node: str, why: Kept) -> bool:
     return record.kept_told.get((node, why.kind)) != why.until
 
 
-def _held(view: View, node: str, why: Kept) -> Out:
+def _held(view: View, node: str, why: Kept) -> Publication:
     event = NodeHeld(
         node=node,
         run=view.record.run,
@@ -314,16 +328,16 @@ def _held(view: View, node: str, why: Kept) -> Out:
         reason=why.reason,
     )
     # The end is the log's time, folded from the log: whoever says it says the same.
-    return Out(event, id=f"held/{view.job}/{node}/{why.kind}/{round(why.until * 1000)}")
+    return Publication(event, id=f"held/{view.job}/{node}/{why.kind}/{round(why.until * 1000)}")
 
 
-def _ask(view: View, outs: list[Out], now: float, reason: str) -> Decision[View]:
+def _ask(view: View, outs: list[Publication], now: float, reason: str) -> Decision[View]:
     new, asked = not_on_the_way(outs, view.sight.asked, now)
     sight = dataclasses.replace(view.sight, asked=asked)
     return Decision(dataclasses.replace(view, sight=sight), out=new, reason=reason if new else "")
 
 
-def _clocks(record: Record, sight: Sight, verdict: Verdict, now: float) -> Sight:
+def _clocks(record: LogState, sight: LocalObservations, verdict: Verdict, now: float) -> LocalObservations:
     """Note since when things are as they are; decisions that wait for something to last read it."""
     gone = removable(record, verdict)
     changes: dict[str, object] = {}
@@ -343,7 +357,9 @@ def _since(before: float | None, holds: bool, now: float) -> float | None:
     return (now if before is None else before) if holds else None
 
 
-def _suspects(record: Record, sight: Sight, verdict: Verdict, now: float) -> tuple[Life, ...]:
+def _suspects(
+    record: LogState, sight: LocalObservations, verdict: Verdict, now: float
+) -> tuple[WorkerIncarnation, ...]:
     """Whom a dial may clear up: silent ones, in the world or outside, and those whose ring link broke unexplained."""
     # one that was turned out may register in its last milliseconds: then nothing else tells that it is gone
     found = [w.life for w in record.waiting if is_silent(sight, w.worker, now) or record.has_left(w.node)]
@@ -356,7 +372,9 @@ def _suspects(record: Record, sight: Sight, verdict: Verdict, now: float) -> tup
     return tuple(found)
 
 
-def _dial(view: View, lives: tuple[Life, ...], now: float, *, urgent: bool) -> tuple[View, tuple[Dial, ...]]:
+def _dial(
+    view: View, lives: tuple[WorkerIncarnation, ...], now: float, *, urgent: bool
+) -> tuple[View, tuple[Dial, ...]]:
     """Ask for dials, not more than one a life and second."""
     checks, dials = dict(view.sight.checks), []
     for worker, incarnation in lives:
@@ -369,7 +387,7 @@ def _dial(view: View, lives: tuple[Life, ...], now: float, *, urgent: bool) -> t
     return dataclasses.replace(view, sight=dataclasses.replace(view.sight, checks=checks)), tuple(dials)
 
 
-def _alarm(record: Record, sight: Sight, verdict: Verdict, now: float) -> float | None:
+def _alarm(record: LogState, sight: LocalObservations, verdict: Verdict, now: float) -> float | None:
     """Seconds until something is due that must not wait for the next regular tick."""
     due = []
     if verdict.gone:

@@ -44,7 +44,7 @@ from .ring.topology import natural
 from .state import damping
 from .state.attempts import Attempt, Attempts
 from .state.record_updates import put
-from .state.view import Record, Sight, View
+from .state.view import LocalObservations, LogState, View
 from .world.candidates import kept_out
 
 NODE_TIMEOUT = 10.0
@@ -61,7 +61,7 @@ Proposal = WorldChanged | WorkerFailed | JobFinished
 # ----------------------------------------------------------------------------------------------------- the event log
 
 
-def apply(record: Record, event: Event) -> Record:
+def apply(record: LogState, event: Event) -> LogState:
     """Return the record after one event. Events that do not concern restart mode return the same object."""
     if not record.open:
         return record
@@ -75,7 +75,7 @@ def apply(record: Record, event: Event) -> Record:
     return record if attempts is record.attempts else dataclasses.replace(record, attempts=attempts)
 
 
-def _mode_selected(record: Record, event: ModeSelected) -> Record:
+def _mode_selected(record: LogState, event: ModeSelected) -> LogState:
     selections = record.attempts.selections
     if any(earlier.mode == event.mode for earlier in selections):
         return record
@@ -84,7 +84,7 @@ def _mode_selected(record: Record, event: ModeSelected) -> Record:
     return dataclasses.replace(record, mode=mode, attempts=attempts)
 
 
-def _apply_to_attempts(record: Record, event: Event) -> Attempts:
+def _apply_to_attempts(record: LogState, event: Event) -> Attempts:
     attempts = record.attempts
     match event:
         case NodeReady(run=record.run):
@@ -146,7 +146,7 @@ def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
 
-def _failure_published(record: Record, failure: WorkerFailed) -> Record:
+def _failure_published(record: LogState, failure: WorkerFailed) -> LogState:
     """Count a failed attempt, and decide whether it ends the run or quarantines a node."""
     attempts, attempt, spec = record.attempts, record.attempts.latest, record.spec
     if attempt is None or attempt.failure is not None or attempt.rank_of(failure.worker, failure.incarnation) is None:
@@ -180,7 +180,7 @@ def _failure_published(record: Record, failure: WorkerFailed) -> Record:
 # --------------------------------------------------------------------------------------------------------- decisions
 
 
-def mixed_modes(record: Record) -> JobFinished | None:
+def mixed_modes(record: LogState) -> JobFinished | None:
     """Return the failed end of a run whose workers selected different modes, or ``None``."""
     if len(record.attempts.selections) < 2:
         return None
@@ -189,7 +189,7 @@ def mixed_modes(record: Record) -> JobFinished | None:
     return JobFinished(run=record.run, outcome="failed", reason=reason)
 
 
-def available_nodes(record: Record, sight: Sight, now: float) -> list[NodeReady]:
+def available_nodes(record: LogState, sight: LocalObservations, now: float) -> list[NodeReady]:
     """Return the nodes that a new attempt could use, without quarantined nodes unless they are needed."""
     assert record.spec is not None
     ready = [
@@ -308,7 +308,7 @@ def _hang_or_growth(view: View, attempt: Attempt, now: float) -> Proposal | None
     return None
 
 
-def _lost_nodes(record: Record, sight: Sight, attempt: Attempt, now: float) -> list[Evidence]:
+def _lost_nodes(record: LogState, sight: LocalObservations, attempt: Attempt, now: float) -> list[Evidence]:
     if is_cut_off(sight, now):
         return []
     unreachable = reach(record, sight, now).out
@@ -378,7 +378,7 @@ def _announce_waiting(view: View, now: float) -> WorldChanged | None:
     return _world(view, "paused", "there are too few nodes", awaiting=awaiting)
 
 
-def _live_nodes(record: Record, sight: Sight, now: float) -> set[str]:
+def _live_nodes(record: LogState, sight: LocalObservations, now: float) -> set[str]:
     return {
         name
         for name, node in record.nodes.items()
@@ -386,7 +386,7 @@ def _live_nodes(record: Record, sight: Sight, now: float) -> set[str]:
     }
 
 
-def _max_nodes(record: Record) -> int:
+def _max_nodes(record: LogState) -> int:
     """Return how many nodes an attempt may use. ``reknit scale`` spreads the ranks over all nodes."""
     assert record.spec is not None
     if record.scaled is None:

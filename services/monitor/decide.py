@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from reknit.events import Alert, Event, Pulse
-from reknit.service_runner.reducer_types import Decision, Out, Told
+from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.status.alerts import silenced_until
 
 from .alerts.finding import Finding
@@ -26,7 +26,7 @@ BURST = 0.1  # seconds that one of them waits then
 AFTER_THE_END = 10.0  # seconds between two looks at the rules when only time goes on, while a run goes on and after it
 
 
-def decide(view: View, told: Told) -> Decision[View]:
+def decide(view: View, told: ReducerInput) -> Decision[View]:
     """Take in one input; rules are looked at after each event of the log, and twice a second."""
     event, now = told.event, told.now
     if told.live and view.listening is None:
@@ -67,7 +67,7 @@ def _silence_ends(view: View, at: float) -> float | None:
     return max(min(silenced_until(view.status, *key) for key in view.muted) - at, AFTER_THE_END)
 
 
-def _notices(before: View, view: View, told: Told) -> tuple[View, tuple[Notice, ...]]:
+def _notices(before: View, view: View, told: ReducerInput) -> tuple[View, tuple[Notice, ...]]:
     """What people are to be told after an input: an alert that is on the log, and those whose silence is over."""
     muted, notices = silencing.ended(view.muted, view.status, told.at)
     if isinstance(alert := told.event, Alert):
@@ -78,7 +78,7 @@ def _notices(before: View, view: View, told: Told) -> tuple[View, tuple[Notice, 
     return (view if muted is view.muted else dataclasses.replace(view, muted=muted)), notices
 
 
-def _look(view: View, now: float) -> tuple[View, tuple[Out, ...]]:
+def _look(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
     """Ask all rules, and publish what changed."""
     view = dataclasses.replace(view, signs=view.signs.compare(slowness(view, now), now))
     if advice.is_steady(view, now):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.events import Alert, AnyPulse, Event, WorkerPulse
-from reknit.service_runner.reducer_types import Told
+from reknit.events import Alert, AnyPulse, Event, WorkerHeartbeat
+from reknit.service_runner.reducer_types import ReducerInput
 from reknit.status.fold import hear_all, see
 from reknit.status.status import Key, Status
 
-from .alerts.lifecycle import Book
+from .alerts.lifecycle import PendingAlerts
 from .history.job_history import History
 from .notifications.silencing import Muted
 from .signs.signs import Signs
@@ -35,7 +35,9 @@ class View:
     provides: bool = False  # True: nodes can be had from a provider
     me: str = ""  # unique name of this monitor: what it alone shall do
     totals: Totals = dataclasses.field(default_factory=Totals)  # what is counted for Prometheus
-    book: Book = dataclasses.field(default_factory=Book)  # which findings wait to be raised or cleared
+    book: PendingAlerts = dataclasses.field(
+        default_factory=PendingAlerts
+    )  # which findings wait to be raised or cleared
     muted: Muted = dataclasses.field(default_factory=dict)
     waiting: tuple[tuple[AnyPulse, float], ...] = ()  # heartbeats that are heard and not taken in yet, each with when
     listening: float | None = None  # monotonic seconds since when inputs are live, None while the log is replayed
@@ -64,7 +66,7 @@ class View:
         """Return True if nobody at all is heard: then silence says nothing about one."""
         return now - self.heard > DEAF
 
-    def fresh(self, now: float) -> list[WorkerPulse]:
+    def fresh(self, now: float) -> list[WorkerHeartbeat]:
         """Return the newest heartbeats of the world's members, of those heard lately."""
         return [
             w.pulse
@@ -73,7 +75,7 @@ class View:
         ]
 
 
-def with_event(view: View, event: Event, told: Told) -> View:
+def with_event(view: View, event: Event, told: ReducerInput) -> View:
     """Take in one event of the log."""
     before = view.status
     status = see(before, event, told.now, told.wall, told.seq)
@@ -99,7 +101,7 @@ def up_to_date(view: View) -> View:
         return view
     status, signs, evaluated = hear_all(view.status, view.waiting), view.signs, view.evaluated
     for pulse, now in view.waiting:
-        if isinstance(pulse, WorkerPulse):
+        if isinstance(pulse, WorkerHeartbeat):
             if pulse.worker not in status.workers:
                 continue
             if pulse.phase == "evaluate":

@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 
 import xxhash
 
-from reknit.events import Event, LeaseGranted, NodePulse, Range, ShardsPlanned, WorkerPulse
+from reknit.events import Event, LeaseGranted, NodeHeartbeat, Range, ShardsPlanned, WorkerHeartbeat
 from reknit.leases import job_leases
 from reknit.runtime.wording import counted
 from reknit.sampling.micro_batch_assignment import split
-from reknit.service_runner.reducer_types import Decision, Out, Tick, Told, not_on_the_way
+from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_on_the_way
 
 from . import node_speeds, pace
 from .eligibility import Eligible, eligible_in
@@ -24,12 +24,12 @@ from .lease_shards import share_out
 from .view import View, hear, see
 
 
-def decide(view: View, told: Told) -> Decision[View]:
+def decide(view: View, told: ReducerInput) -> Decision[View]:
     """Take in one input; while the log is replayed nothing is asked for."""
     event = told.event
-    if isinstance(event, WorkerPulse):
+    if isinstance(event, WorkerHeartbeat):
         return Decision(hear(view, event) if told.live else view)
-    if isinstance(event, NodePulse):
+    if isinstance(event, NodeHeartbeat):
         return Decision(view)
     if isinstance(event, Event):
         view = see(view, event, told.seq, told.trace)
@@ -133,12 +133,12 @@ def _difference(planned: tuple[str, ...], chosen: tuple[str, ...]) -> str:
     return "; ".join(parts) or "another order"
 
 
-def _out(view: View, plan: ShardsPlanned) -> Out:
+def _out(view: View, plan: ShardsPlanned) -> Publication:
     digest = xxhash.xxh3_64_hexdigest(repr([(r.worker, r.first, r.end) for r in plan.ranges]).encode())
     id_ = f"plan/{view.job}/{plan.generation}/{plan.version}/{digest}"
     # only the first plan belongs to the change of the world; one by speed may come hours later
     trace = view.world_trace if plan.version == 1 else ""
-    return Out(plan, id_, expect_last=view.plan_seq, trace=trace)
+    return Publication(plan, id_, expect_last=view.plan_seq, trace=trace)
 
 
 def _reason(plan: ShardsPlanned) -> str:

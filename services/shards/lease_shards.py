@@ -12,14 +12,14 @@ from reknit.events import Grant, JobFinished, LeaseGranted, Spans
 from reknit.leases import ranges
 from reknit.leases.job_leases import Leases
 from reknit.leases.lease_state import Lease, why_set_aside
-from reknit.service_runner.reducer_types import Out
+from reknit.service_runner.reducer_types import Publication
 
 HOPELESS = 4
 """Failures after which the run fails if no shard was ever done, or is in hand: it is the script, not the shards."""
 _NAMED = 5  # shards that were set aside and are named to each worker
 
 
-def share_out(known: Leases, job: str, last: int) -> list[Out]:
+def share_out(known: Leases, job: str, last: int) -> list[Publication]:
     """Return what should be on the log and is not: an answer to workers that wait, or the end of a hopeless run.
 
     `last`: sequence of the newest answer, 0 if there is none.
@@ -31,12 +31,14 @@ def share_out(known: Leases, job: str, last: int) -> list[Out]:
         failures = [why for reasons in lease.failures.values() for why in reasons]
         if len(failures) >= HOPELESS and not (lease.moved or lease.held or known.outcome):
             reason = f"no shard of lease {name!r} was done, and {len(failures)} times one failed: {failures[-1]}"
-            return [Out(JobFinished(run=known.run, outcome="failed", reason=reason), id=f"finished/{known.run}")]
+            return [
+                Publication(JobFinished(run=known.run, outcome="failed", reason=reason), id=f"finished/{known.run}")
+            ]
     grants = tuple(grant for name, lease in here.items() for grant in _answers(name, lease))
     if not grants:
         return []
     event = LeaseGranted(run=known.run, token=known.token + 1, grants=grants)
-    return [Out(event, id=f"lease/{job}/{event.token}", expect_last=last)]
+    return [Publication(event, id=f"lease/{job}/{event.token}", expect_last=last)]
 
 
 def _answers(name: str, lease: Lease) -> Iterator[Grant]:

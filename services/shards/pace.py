@@ -11,7 +11,7 @@ import dataclasses
 import statistics
 from collections.abc import Mapping, Sequence
 
-from reknit.events import Range, WorkerPulse
+from reknit.events import Range, WorkerHeartbeat
 from reknit.sampling.micro_batch_assignment import shares, split
 
 from .state_holders import Key
@@ -34,7 +34,7 @@ class Pace:
     patience: int = PATIENCE  # how many of them are needed now
     checked_at: float = float("-inf")  # monotonic seconds of the last check
 
-    def observe(self, pulse: WorkerPulse) -> Pace:
+    def observe(self, pulse: WorkerHeartbeat) -> Pace:
         """Take in one heartbeat; one without slots or without a finished slot says nothing."""
         if pulse.slots < 1 or pulse.compute_seconds <= 0:
             return self

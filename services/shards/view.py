@@ -15,14 +15,14 @@ from reknit.events import (
     JobSubmitted,
     ShardsPlanned,
     WorkerCaughtUp,
+    WorkerHeartbeat,
     WorkerLeaving,
-    WorkerPulse,
     WorkerRegistered,
     WorldChanged,
 )
 from reknit.leases.job_leases import Leases
 from reknit.run import lifecycle
-from reknit.sampling.sample_order import Course, known_course
+from reknit.sampling.sample_order import SampleSchedule, known_course
 
 from . import node_speeds
 from .pace import Pace
@@ -42,7 +42,7 @@ class View:
     members: frozenset[Key] = frozenset()  # who is in the world
     # worker -> its newest registration in this run.
     registered: Mapping[str, WorkerRegistered] = dataclasses.field(default_factory=dict)
-    course: Course | None = None  # the run's course; None until a member of a world told its terms
+    course: SampleSchedule | None = None  # the run's course; None until a member of a world told its terms
     current: frozenset[Key] = frozenset()  # who holds current state, in the world or outside it
     leaving: frozenset[Key] = frozenset()  # who asked, or was asked, to leave
     plan: ShardsPlanned | None = None  # the newest plan of the run
@@ -90,7 +90,7 @@ def see(view: View, event: Event, seq: int, trace: str) -> View:  # noqa: PLR091
             return view
 
 
-def hear(view: View, pulse: WorkerPulse) -> View:
+def hear(view: View, pulse: WorkerHeartbeat) -> View:
     """Take in a heartbeat; only members of the present generation count."""
     world = view.world
     key = (pulse.worker, pulse.incarnation)
@@ -153,7 +153,7 @@ def _current(view: View, world: WorldChanged, keys: frozenset[Key]) -> frozenset
     return inside | (view.current - view.members)
 
 
-def _course(view: View, world: WorldChanged) -> Course | None:
+def _course(view: View, world: WorldChanged) -> SampleSchedule | None:
     told = next((view.registered[m.worker] for m in world.members if m.worker in view.registered), None)
     return known_course(told.terms) if told else None
 

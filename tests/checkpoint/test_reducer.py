@@ -18,7 +18,12 @@ from reknit.events import (
     JobSubmitted,
     WorkerDying,
 )
-from reknit.services.checkpoint.checkpoint_in_progress import PATIENCE, PATIENCE_AFTER_END, Flight, missing_in_words
+from reknit.services.checkpoint.checkpoint_in_progress import (
+    PATIENCE,
+    PATIENCE_AFTER_END,
+    PendingCheckpoint,
+    missing_in_words,
+)
 from reknit.services.checkpoint.decide import Note, Sweep
 from support.services.checkpoint_service import TERMS, service, steps, written
 from support.services.history import member, world
@@ -360,7 +365,7 @@ def test_a_second_run_begins_afresh_but_cleans_up_after_the_first() -> None:
 
 
 def test_missing_files_in_words_are_short() -> None:
-    flight = Flight("c", step=1, chunks=9, owners=dict.fromkeys(range(-1, 9), "w"))
+    flight = PendingCheckpoint("c", step=1, chunks=9, owners=dict.fromkeys(range(-1, 9), "w"))
     assert missing_in_words(flight) == "missing: the index and chunks 0, 1, 2, 3 and 5 more of w"
 
 

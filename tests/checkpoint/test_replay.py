@@ -16,7 +16,7 @@ from reknit.events import (
     Event,
     JobStopAsked,
 )
-from reknit.service_runner.service import Told
+from reknit.service_runner.service import ReducerInput
 from reknit.services.checkpoint.decide import decide
 from reknit.services.checkpoint.view import View
 from support.services.checkpoint_service import service, steps, written
@@ -102,7 +102,7 @@ def test_a_replay_asks_for_nothing_and_the_first_live_input_asks_for_all() -> No
     state = View("j")
     for seq, (event, id_) in enumerate(it.log, 1):
         assert isinstance(event, Event)
-        decision = decide(state, Told("j", event, it.now, seq, live=False, id=id_))
+        decision = decide(state, ReducerInput("j", event, it.now, seq, live=False, id=id_))
         assert not decision.out
         assert not decision.do
         state = decision.state

@@ -16,8 +16,8 @@ from reknit.events import (
     CheckpointRestored,
     EvaluationFinished,
     JobStopAsked,
+    WorkerHeartbeat,
     WorkerLeaving,
-    WorkerPulse,
 )
 from reknit.services.checkpoint.decide import decide
 from reknit.services.checkpoint.view import View
@@ -73,7 +73,7 @@ def test_late_it_is_asked_for_at_once() -> None:
 
 def test_heartbeats_tell_sooner_than_the_log() -> None:
     it = service()
-    pulse = WorkerPulse(worker="a", incarnation=1, generation=1, step=10, committed=10)
+    pulse = WorkerHeartbeat(worker="a", incarnation=1, generation=1, step=10, committed=10)
     it.pulse(msgspec.structs.replace(pulse, generation=7))
     it.tick(0.25)
     assert it.requests() == []

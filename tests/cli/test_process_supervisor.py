@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.launcher.process_supervisor import Backoff, Keeper, Notice, Program, Unreached
+from reknit.launcher.process_supervisor import Backoff, Notice, ProcessSupervisor, Program, Unreached
 from support.agents import alive, until
 
 FAST = Backoff(first=0.01, most=0.05, healthy=1.0, give_up=3)
@@ -27,7 +27,7 @@ async def reaches(condition: object, what: str) -> None:
 async def test_what_dies_is_started_again_and_all_ends_in_the_end() -> None:
     told: list[Notice] = []
     others = psutil.Process().children()  # of tests before this one: a broker that many share
-    keeper = Keeper(told.append, backoff=FAST)
+    keeper = ProcessSupervisor(told.append, backoff=FAST)
     await keeper.keep(python("p", "import time; time.sleep(1000)"))
     first = keeper.pid("p")
     assert first is not None
@@ -42,7 +42,7 @@ async def test_what_dies_is_started_again_and_all_ends_in_the_end() -> None:
 
 async def test_what_dies_again_and_again_is_given_up_with_its_last_words(tmp_path: Path) -> None:
     told: list[Notice] = []
-    keeper = Keeper(told.append, backoff=FAST)
+    keeper = ProcessSupervisor(told.append, backoff=FAST)
     await keeper.keep(python("p", "raise SystemExit('no such thing')", log=tmp_path / "log"))
     assert await keeper.end("p") == 1
     assert [n.what for n in told].count("died") == 2
@@ -64,7 +64,7 @@ def test_a_broker_that_is_never_reached_is_given_up_however_long_each_try_took()
 
 async def test_a_proper_end_is_no_death() -> None:
     told: list[Notice] = []
-    keeper = Keeper(told.append, backoff=FAST)
+    keeper = ProcessSupervisor(told.append, backoff=FAST)
 
     async def final(code: int) -> bool:
         return code == 3
@@ -76,7 +76,9 @@ async def test_a_proper_end_is_no_death() -> None:
 
 async def test_lines_of_both_streams_come_whole_also_the_last_and_very_long_ones() -> None:
     heard: list[tuple[bool, str]] = []
-    keeper = Keeper(lambda _: None, lambda _name, error, lines: heard.extend((error, line) for line in lines))
+    keeper = ProcessSupervisor(
+        lambda _: None, lambda _name, error, lines: heard.extend((error, line) for line in lines)
+    )
 
     async def final(_code: int) -> bool:
         return True
@@ -92,7 +94,7 @@ async def test_lines_of_both_streams_come_whole_also_the_last_and_very_long_ones
 
 
 async def test_stop_asks_then_kills_also_what_is_stopped() -> None:
-    keeper = Keeper(lambda _: None, lambda _n, _e, lines: ready.extend(lines))
+    keeper = ProcessSupervisor(lambda _: None, lambda _n, _e, lines: ready.extend(lines))
     ready: list[str] = []
     stubborn = "import signal, time; signal.signal(15, signal.SIG_IGN); print('r', flush=True); time.sleep(1000)"
     await keeper.keep(python("stubborn", stubborn))
@@ -106,7 +108,7 @@ async def test_stop_asks_then_kills_also_what_is_stopped() -> None:
 
 async def test_kill_reaches_the_whole_group() -> None:
     heard: list[str] = []
-    keeper = Keeper(lambda _: None, lambda _n, _e, lines: heard.extend(lines))
+    keeper = ProcessSupervisor(lambda _: None, lambda _n, _e, lines: heard.extend(lines))
     source = "import subprocess, time; print(subprocess.Popen(['sleep', '1000']).pid, flush=True); time.sleep(1000)"
     await keeper.keep(python("p", source))
     await reaches(lambda: heard, "grandchild")
@@ -117,9 +119,9 @@ async def test_kill_reaches_the_whole_group() -> None:
 
 PARENT = """
 import asyncio, sys
-from reknit.launcher.process_supervisor import Keeper, Program
+from reknit.launcher.process_supervisor import ProcessSupervisor, Program
 async def main():
-    keeper = Keeper(lambda n: print(n.pid, flush=True))
+    keeper = ProcessSupervisor(lambda n: print(n.pid, flush=True))
     await keeper.keep(Program("p", (sys.executable, "-c", "import time; time.sleep(1000)")))
     await asyncio.sleep(1000)
 asyncio.run(main())

@@ -9,7 +9,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.services.membership import decide
 from reknit.services.membership.detection import failure_detector
 from reknit.services.membership.detection.failure_detector import Verdict
-from reknit.services.membership.state.view import Record, Sight
+from reknit.services.membership.state.view import LocalObservations, LogState
 from support.buses import Broker
 
 
@@ -18,7 +18,7 @@ def whoever_is_well_is_judged_as_all_others(monkeypatch: pytest.MonkeyPatch) -> 
     """Each verdict of each test is compared with the one that looks at everybody closely."""
     short, is_well = decide.judge, failure_detector._is_well
 
-    def judge(record: Record, sight: Sight, now: float) -> Verdict:
+    def judge(record: LogState, sight: LocalObservations, now: float) -> Verdict:
         found = short(record, sight, now)
         failure_detector._is_well = lambda *_: False
         try:

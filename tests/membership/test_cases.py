@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.service_runner.reducer_types import Told
+from reknit.service_runner.reducer_types import ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
 from support.membership.case_table import ROWS, Row, docs
@@ -59,5 +59,7 @@ def test_no_clock_of_a_speaker_counts() -> None:
     view = View(JOB, "m9")
     for seq, event, _ in town.log:
         wall = chance.uniform(-1e9, 1e10)
-        view = decide(view, Told(JOB, event, town.now, seq=seq, live=False, wall=wall, at=town.stored[seq - 1])).state
+        view = decide(
+            view, ReducerInput(JOB, event, town.now, seq=seq, live=False, wall=wall, at=town.stored[seq - 1])
+        ).state
     assert view.record == town.houses[0].view.record

@@ -6,12 +6,12 @@ import pytest
 
 from reknit.events import Member, RingBroken, Terms, WorkerExited, WorkerRegistered, WorldChanged
 from reknit.services.membership.state import trace_of_change
-from reknit.services.membership.state.view import Record, Sight
+from reknit.services.membership.state.view import LocalObservations, LogState
 
 MEMBERS = tuple(Member(worker=w, incarnation=1, node=w, pid=1, address="h:1") for w in "abc")
 BREAK = RingBroken(worker="a", incarnation=1, generation=1, step=3, peer="b", side="next", error="reset")
-CALM = Record(world=WorldChanged(generation=1, run="r", status="running", members=MEMBERS))
-BROKEN = Record(world=CALM.world, breaks=(BREAK,))
+CALM = LogState(world=WorldChanged(generation=1, run="r", status="running", members=MEMBERS))
+BROKEN = LogState(world=CALM.world, breaks=(BREAK,))
 
 
 def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
@@ -33,9 +33,9 @@ def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
     ],
 )
 def test_a_world_begins_a_trace_by_what_happened(
-    record: Record, after: WorldChanged, dead: set[str], name: str, error: str
+    record: LogState, after: WorldChanged, dead: set[str], name: str, error: str
 ) -> None:
-    trace, opening = trace_of_change.of_world(record, Sight(), after, frozenset(dead))
+    trace, opening = trace_of_change.of_world(record, LocalObservations(), after, frozenset(dead))
     assert opening is not None
     assert (trace, opening.name, opening.error) == ("", name, error)
 
@@ -43,7 +43,7 @@ def test_a_world_begins_a_trace_by_what_happened(
 def test_who_comes_brings_the_trace_unless_somebody_died() -> None:
     terms = Terms(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
     came = WorkerRegistered(worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms)
-    sight = trace_of_change.note(CALM, Sight(), came, "its trace", 5.0)
+    sight = trace_of_change.note(CALM, LocalObservations(), came, "its trace", 5.0)
     assert trace_of_change.of_world(CALM, sight, world("a", "b", "c", added=("c",)), frozenset()) == ("its trace", None)
     trace, opening = trace_of_change.of_world(
         CALM, sight, world("a", "c", removed=("b",), added=("c",)), frozenset("b")
@@ -56,21 +56,25 @@ def test_who_comes_brings_the_trace_unless_somebody_died() -> None:
 
 
 def test_a_world_that_only_waits_is_no_story() -> None:
-    assert trace_of_change.of_world(Record(), Sight(), world("a", status="paused", added=("a",)), frozenset()) == (
+    assert trace_of_change.of_world(
+        LogState(), LocalObservations(), world("a", status="paused", added=("a",)), frozenset()
+    ) == (
         "",
         None,
     )
 
 
 def test_a_trace_begins_with_the_first_word_but_not_with_what_has_passed() -> None:
-    def told(sight: Sight, wall: float) -> Sight:
+    def told(sight: LocalObservations, wall: float) -> LocalObservations:
         return trace_of_change.note(
             CALM, sight, WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9), "", wall
         )
 
-    sight = told(told(Sight(), 1000.2), 1000.0)  # the second speaker's clock, or way to the log, was another
+    sight = told(
+        told(LocalObservations(), 1000.2), 1000.0
+    )  # the second speaker's clock, or way to the log, was another
     assert sight.since == 1000.0
     assert told(sight, 1000.5).since == 1000.0
     assert told(sight, 1000.0 + trace_of_change.PASSED + 1.0).since == 1011.0
     stranger = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
-    assert trace_of_change.note(CALM, Sight(), stranger, "", 1000.0).since == 0.0
+    assert trace_of_change.note(CALM, LocalObservations(), stranger, "", 1000.0).since == 0.0

@@ -18,7 +18,7 @@ from reknit.events import (
     RingRecovered,
     StepsCommitted,
     WorkerExited,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerStuck,
 )
 from reknit.sampling.micro_batch_assignment import split
@@ -139,7 +139,7 @@ def test_the_number_of_series_does_not_grow_with_deaths() -> None:
 def test_a_thousand_workers_are_a_few_thousand_series() -> None:
     names = [f"w{i}-0" for i in range(1000)]
     job = Watched(*names)
-    job.pulse(*(WorkerPulse(worker=w, incarnation=1, generation=1, step=1, committed=1) for w in names))
+    job.pulse(*(WorkerHeartbeat(worker=w, incarnation=1, generation=1, step=1, committed=1) for w in names))
     assert len(samples(scrape(job))) < 6 * len(names)
 
 

@@ -25,7 +25,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, JobFinished, WorkerStuck
 from reknit.runtime.errors import ControlPlaneUnreachable
-from reknit.service_runner.reducer_types import Tick, Told
+from reknit.service_runner.reducer_types import ReducerInput, Tick
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.notifications import formats, notifier, silencing
 from reknit.services.monitor.notifications.notice import SEVERITIES, Notice
@@ -91,7 +91,7 @@ def test_a_silence_that_outlasts_the_run_ends_too() -> None:
     job.publish(validate_request.silence("all", seconds=3600, now=job.now))
     job.publish(JobFinished(run="r1", outcome="failed", reason="boom"))
     job.tick(30)  # so long the runner tells that time goes on
-    wake = decide(job.state, Told("j", Tick(), job.now, at=job.now)).wake
+    wake = decide(job.state, ReducerInput("j", Tick(), job.now, at=job.now)).wake
     assert wake == pytest.approx(3570)
     assert not [n for n in job.done if isinstance(n, Notice) and not n.silenced]
     job.tick(wake, every=wake)

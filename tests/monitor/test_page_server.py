@@ -21,10 +21,10 @@ from reknit.events import (
     JobStopAsked,
     JobSubmitted,
     StepsCommitted,
-    WorkerPulse,
+    WorkerHeartbeat,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.service_runner.reducer_types import Tick, Told
+from reknit.service_runner.reducer_types import ReducerInput, Tick
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.http_endpoints import application
 from reknit.services.monitor.metrics.scrape import Figures
@@ -71,13 +71,13 @@ def known(workers: int = 2) -> View:
         StepsCommitted(run="r1", first=0, last=4, generation=1, ranges=split(4, names), slots=4, loss=0.5),
     ]
     for at, event in enumerate(events):
-        view = with_event(view, event, Told("j", event, float(at), wall=100.0 + at))
+        view = with_event(view, event, ReducerInput("j", event, float(at), wall=100.0 + at))
     return view
 
 
 def beat(view: View, step: int, now: float) -> View:
     for name in view.status.workers:
-        pulse = WorkerPulse(worker=name, incarnation=1, generation=1, step=step, committed=step, phase="compute")
+        pulse = WorkerHeartbeat(worker=name, incarnation=1, generation=1, step=step, committed=step, phase="compute")
         view = with_pulse(view, pulse, now)
     return up_to_date(view)
 
@@ -98,17 +98,17 @@ def test_no_look_at_a_job_compares_its_workers_with_each_other(monkeypatch: pyte
     view = beat(known(8), 10, 40.0)
     monkeypatch.setattr(Worker, "__eq__", compared)
     for now in (40.0, 41.0):
-        view = decide(view, Told("j", Tick(), now)).state
+        view = decide(view, ReducerInput("j", Tick(), now)).state
     assert view.looked == 41.0
     assert len(snapshot(view, 41.0)["workers"]) == 8
 
 
 def test_events_of_a_large_job_that_come_together_are_looked_at_together() -> None:
-    view = decide(beat(known(70), 10, 40.0), Told("j", Tick(), 40.0)).state
+    view = decide(beat(known(70), 10, 40.0), ReducerInput("j", Tick(), 40.0)).state
     event = CheckpointFailed(checkpoint="c", reason="disk full")
-    soon = decide(view, Told("j", event, 40.01))
+    soon = decide(view, ReducerInput("j", event, 40.01))
     assert (soon.out, soon.wake, soon.state.looked) == ((), 0.1, 40.0)
-    asked = [out.event for out in decide(soon.state, Told("j", Tick(), 40.11)).out]
+    asked = [out.event for out in decide(soon.state, ReducerInput("j", Tick(), 40.11)).out]
     assert "checkpoint-failed" in {event.alert for event in asked if isinstance(event, Alert)}
 
 

@@ -20,14 +20,14 @@ from reknit.events import (
     JobFinished,
     JobScaled,
     JobStopAsked,
-    NodePulse,
+    NodeHeartbeat,
     NodesAsked,
     WorkerCaughtUp,
     WorkerExited,
     WorkerLeaving,
 )
 from reknit.runtime.errors import UsageError
-from reknit.service_runner.reducer_types import Tick, Told
+from reknit.service_runner.reducer_types import ReducerInput, Tick
 from reknit.services.monitor.scaling.choose import Bounds, choose
 from reknit.services.monitor.signs.step_time_by_workers import Speed, most_slots
 from support.services.history import member
@@ -163,7 +163,7 @@ class Cluster(Watched):
         while self.now < end:
             self.now += self.STEP
             self.hear_all()
-            self._tell(Told(self.job, Tick(), self.now))
+            self._tell(ReducerInput(self.job, Tick(), self.now))
             if self.due and self.now >= self.due[0]:
                 self.grow(self.due[1])
             self.follow()
@@ -175,7 +175,7 @@ class Cluster(Watched):
             more = {"compute_seconds": slot, "step_seconds": slots * 0.1 + self.rest, "slots": slots}
             self.pulse(self._pulse(worker, more))
         for node in self.there:
-            self.pulse(NodePulse(node=node, memory_free=self.free))
+            self.pulse(NodeHeartbeat(node=node, memory_free=self.free))
 
     def follow(self) -> None:
         raised = [a for a in self.state.status.alerts.values() if a.remedy == "scale"]

@@ -23,7 +23,7 @@ from reknit.events.subjects import valid_name
 from reknit.launcher import local_addresses, rendezvous
 from reknit.launcher.torchrun_flags import Interpretation, Rendezvous, interpret, name_from, parse_endpoint
 from reknit.run import lifecycle
-from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.runtime.errors import UsageError
 
 ROOT = Path(__file__).parents[2]
@@ -199,7 +199,7 @@ JOINED = AgentJoined(node="a", run="old", host="h", pid=1, nproc=1, identity="jo
 RING = ModeSelected(run="old", mode="ring", worker="a-0", reason="called reknit.join()")
 
 
-def decide(comer: Comer, *events: Event, alive: str = "") -> Begin | Join | Late:
+def decide(comer: JoiningNode, *events: Event, alive: str = "") -> Begin | Join | Late:
     life = lifecycle.RunLife()
     for seq, event in enumerate((SUBMITTED, JOINED, *events), 1):
         life = lifecycle.read(life, event, seq)
@@ -207,20 +207,20 @@ def decide(comer: Comer, *events: Event, alive: str = "") -> Begin | Join | Late
 
 
 def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
-    assert decide(Comer(OTHER_COMMAND, "a"), AgentLeft(node="a")) == Begin(OTHER_COMMAND, 1, gives_up="old")
-    assert decide(Comer(SUBMITTED, "a"), RING, AgentLeft(node="a")) == Join(SUBMITTED, "a", interrupted=True)
+    assert decide(JoiningNode(OTHER_COMMAND, "a"), AgentLeft(node="a")) == Begin(OTHER_COMMAND, 1, gives_up="old")
+    assert decide(JoiningNode(SUBMITTED, "a"), RING, AgentLeft(node="a")) == Join(SUBMITTED, "a", interrupted=True)
 
 
 def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode() -> None:
-    comer = Comer(OTHER_COMMAND, "c", rendezvous=True)
+    comer = JoiningNode(OTHER_COMMAND, "c", rendezvous=True)
     assert decide(comer, alive="a b") == Join(SUBMITTED, "c", interrupted=False)
     with pytest.raises(UsageError, match="argument 1"):
         decide(comer, RING, alive="a")
     with pytest.raises(UsageError, match="argument 1"):
-        decide(Comer(OTHER_COMMAND, "c"), alive="a")
+        decide(JoiningNode(OTHER_COMMAND, "c"), alive="a")
 
 
 def test_node_is_late_for_completed_run_only_when_run_id_matches() -> None:
     end = JobFinished(run="old", outcome="completed")
-    assert isinstance(decide(Comer(SUBMITTED, "b"), end), Begin)
-    assert decide(Comer(SUBMITTED, "b", identity="job-uid"), end) == Late(end)
+    assert isinstance(decide(JoiningNode(SUBMITTED, "b"), end), Begin)
+    assert decide(JoiningNode(SUBMITTED, "b", identity="job-uid"), end) == Late(end)

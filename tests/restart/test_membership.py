@@ -15,15 +15,15 @@ from reknit.events import (
     JobSubmitted,
     Member,
     ModeSelected,
+    NodeHeartbeat,
     NodeHeld,
-    NodePulse,
     NodeReady,
     RankError,
     Stall,
     WorkerExited,
     WorkerFailed,
+    WorkerHeartbeat,
     WorkerLeaving,
-    WorkerPulse,
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
@@ -85,11 +85,11 @@ class Cluster:
             members = self.attempts[-1].members if self.attempts else ()
             for node in self.alive:
                 ranks = tuple(
-                    WorkerPulse(m.worker, m.incarnation, 0, 0, 0, stall=self.stalls.get(rank))
+                    WorkerHeartbeat(m.worker, m.incarnation, 0, 0, 0, stall=self.stalls.get(rank))
                     for rank, m in enumerate(members)
                     if m.node == node
                 )
-                self.desk.pulse(NodePulse(node=node, ranks=ranks))
+                self.desk.pulse(NodeHeartbeat(node=node, ranks=ranks))
             self.desk.tick()
 
     def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:

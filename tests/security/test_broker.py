@@ -14,7 +14,7 @@ from reknit import events
 from reknit.bus.connection import Connection, Forbidden
 from reknit.bus.jetstream import Refused, call
 from reknit.config.child_process_env import Endpoint
-from reknit.events import Event, JobScaled, JobStopAsked, WorkerLeaving, WorkerPulse, kind_of
+from reknit.events import Event, JobScaled, JobStopAsked, WorkerHeartbeat, WorkerLeaving, kind_of
 from reknit.events.subjects import subject_of
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime import msgpack_codec
@@ -146,7 +146,7 @@ async def test_nobody_is_made_to_publish_for_another(broker: Broker, keys: Keys)
         assert asked == [b"plain"]
 
         for name in ("another", "me"):
-            pulse = WorkerPulse(worker=name, incarnation=1, generation=1, step=1, committed=1)
+            pulse = WorkerHeartbeat(worker=name, incarnation=1, generation=1, step=1, committed=1)
             await mine.publish(f"reknit.{JOB}.heartbeat.me", msgpack_codec.encode(pulse))
         await until(lambda: "me" in beats)
         assert beats == ["me"]

@@ -7,7 +7,7 @@ import statistics
 
 import pytest
 
-from reknit.events import AgentJoined, JobFinished, JobSubmitted, ShardsPlanned, Terms, WorkerCaughtUp, WorkerPulse
+from reknit.events import AgentJoined, JobFinished, JobSubmitted, ShardsPlanned, Terms, WorkerCaughtUp, WorkerHeartbeat
 from reknit.sampling.micro_batch_assignment import soonest, split
 from reknit.services.shards import node_speeds
 from reknit.services.shards.decide import decide
@@ -71,7 +71,7 @@ class Cluster(Desk[View]):
             self.steps += 1.0 / longest(self.counts, self.seconds)
             for (node, took), slots in zip(self.seconds.items(), self.counts, strict=True):
                 self.pulse(
-                    WorkerPulse(
+                    WorkerHeartbeat(
                         worker=f"{node}-0",
                         incarnation=self.lives[node],
                         generation=self.generation,

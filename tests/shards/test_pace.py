@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.events import JobSubmitted, ShardsPlanned, Terms, WorkerPulse
+from reknit.events import JobSubmitted, ShardsPlanned, Terms, WorkerHeartbeat
 from reknit.sampling.micro_batch_assignment import shares, soonest, split
 from reknit.services.shards.decide import decide
 from reknit.services.shards.pace import by_speed, gain_of, predicted
@@ -34,7 +34,7 @@ def run(log: Desk[View], seconds: float, speed: dict[str, float], generation: in
         slots = {r.worker: r.end - r.first for r in log.events(ShardsPlanned)[-1].ranges}
         for worker, per_slot in speed.items():
             log.pulse(
-                WorkerPulse(
+                WorkerHeartbeat(
                     worker=worker,
                     incarnation=1,
                     generation=generation,

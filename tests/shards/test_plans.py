@@ -13,7 +13,7 @@ from reknit.events import (
     DrainAsked,
     JobFinished,
     JobSubmitted,
-    NodePulse,
+    NodeHeartbeat,
     ShardsPlanned,
     Terms,
     WorkerCaughtUp,
@@ -68,7 +68,7 @@ def test_a_nodes_heartbeat_says_nothing_and_costs_nothing() -> None:
     log = desk("a", "b")
     log.publish(world(1, member("a"), member("b")))
     before = log.state
-    log.pulse(NodePulse(node="n"))
+    log.pulse(NodeHeartbeat(node="n"))
     assert log.state is before
 
 
@@ -334,9 +334,9 @@ def test_of_two_services_one_plan_counts() -> None:
 
 
 def _told(log: Desk[View], event: object) -> object:
-    from reknit.service_runner.service import Told
+    from reknit.service_runner.service import ReducerInput
 
-    return Told("j", event, log.now, seq=len(log.log), trace="t")
+    return ReducerInput("j", event, log.now, seq=len(log.log), trace="t")
 
 
 @given(seed=st.integers(0, 2**32))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from reknit.events import AgentLeft, NodePulse, WorldChanged
+from reknit.events import AgentLeft, NodeHeartbeat, WorldChanged
 from support.simulation.clock import Clock
 from support.simulation.network import Network
 from support.simulation.processes.broker import Broker, Entry
@@ -81,14 +81,14 @@ def test_heartbeats_of_a_stalled_path_come_late_and_in_an_outage_never() -> None
     bench = Bench()
     bench.run(0.1)
     bench.network.part([3])
-    bench.node.pulse(NodePulse(node="x"))
+    bench.node.pulse(NodeHeartbeat(node="x"))
     bench.run(0.5)
     assert bench.pulses == []
     bench.network.heal([3])
     bench.run(0.5)
     assert len(bench.pulses) == 1
     bench.broker.fail()
-    bench.node.pulse(NodePulse(node="x"))
+    bench.node.pulse(NodeHeartbeat(node="x"))
     bench.broker.recover()
     bench.run(2.0)
     assert len(bench.pulses) == 1
@@ -99,7 +99,7 @@ def test_heartbeats_of_one_sender_stay_in_order_whatever_is_lost() -> None:
     bench.run(3.0)
     bench.pulses.clear()
     for number in range(300):
-        bench.clock.after(number * 0.001, bench.node.pulse, NodePulse(node="x", view=number))
+        bench.clock.after(number * 0.001, bench.node.pulse, NodeHeartbeat(node="x", view=number))
     bench.run(10.0)
     assert [pulse.view for pulse in bench.pulses] == list(range(300))  # type: ignore[attr-defined]
 

@@ -12,7 +12,7 @@ from reknit.events import WorldChanged
 from reknit.gossip.members import view as gossip_view
 from reknit.gossip.members.rumour import State, said
 from reknit.launcher.broker.nats_server import MAX_PAYLOAD
-from reknit.service_runner.reducer_types import Decision, Out, Tick, Told
+from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
 from support.simulation import invariants as invariants_of
@@ -21,17 +21,17 @@ from support.simulation.invariants import Invariants
 from support.simulation.scenario import Scenario, play
 
 CRASH = Scenario.parse("nodes 12\nat 3 crash 2 power")
-Twist = Callable[[View, Out], Out | None]
+Twist = Callable[[View, Publication], Publication | None]
 
 
-def broken(scenario: Scenario, reducer: Callable[[View, Told], Decision[View]]) -> set[str]:
+def broken(scenario: Scenario, reducer: Callable[[View, ReducerInput], Decision[View]]) -> set[str]:
     return {violation.rule for violation in play(scenario, 1, reducer=reducer).violations}
 
 
-def twisted(twist: Twist) -> Callable[[View, Told], Decision[View]]:
+def twisted(twist: Twist) -> Callable[[View, ReducerInput], Decision[View]]:
     """The real reducer, with its worlds made wrong, except for the first."""
 
-    def reducer(view: View, told: Told) -> Decision[View]:
+    def reducer(view: View, told: ReducerInput) -> Decision[View]:
         decision = decide(view, told)
         outs = []
         for out in decision.out:
@@ -42,7 +42,7 @@ def twisted(twist: Twist) -> Callable[[View, Told], Decision[View]]:
     return reducer
 
 
-def changed(out: Out, **changes: object) -> Out:
+def changed(out: Publication, **changes: object) -> Publication:
     return dataclasses.replace(out, event=msgspec.structs.replace(out.event, **changes))
 
 
@@ -57,7 +57,7 @@ def test_nothing_is_found_where_nothing_is_broken() -> None:
 
 
 def test_a_service_that_evicts_a_healthy_node() -> None:
-    def reducer(view: View, told: Told) -> Decision[View]:
+    def reducer(view: View, told: ReducerInput) -> Decision[View]:
         decision = decide(view, told)
         world = view.record.world
         if not isinstance(told.event, Tick) or told.now < 4.0 or world is None or world.generation != 1:
@@ -71,7 +71,7 @@ def test_a_service_that_evicts_a_healthy_node() -> None:
             evidence=(),
             reason="whim",
         )
-        return dataclasses.replace(decision, out=(Out(without, id="whim", expect_last=view.record.world_seq),))
+        return dataclasses.replace(decision, out=(Publication(without, id="whim", expect_last=view.record.world_seq),))
 
     outcome = play(Scenario(12), 1, reducer=reducer)
     assert [v.rule for v in outcome.violations] == ["no healthy node is evicted"]
@@ -83,7 +83,7 @@ def test_a_service_that_leaves_the_dead_in() -> None:
 
 
 def test_a_service_that_counts_wrong() -> None:
-    def twist(_view: View, out: Out) -> Out:
+    def twist(_view: View, out: Publication) -> Publication:
         assert isinstance(out.event, WorldChanged)
         return changed(out, generation=out.event.generation + 3)
 
@@ -95,7 +95,7 @@ def test_a_service_that_does_not_say_who_went() -> None:
 
 
 def test_a_service_that_names_somebody_twice() -> None:
-    def twist(_view: View, out: Out) -> Out:
+    def twist(_view: View, out: Publication) -> Publication:
         assert isinstance(out.event, WorldChanged)
         return changed(out, members=(*out.event.members, out.event.members[0]))
 

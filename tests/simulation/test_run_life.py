@@ -10,7 +10,7 @@ import pytest
 
 from reknit.events import JobSubmitted
 from reknit.run import lifecycle
-from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.worker.ring.save_before_leave import LastSave
 from support.membership.run_model import GRACE, Job
 
@@ -123,7 +123,7 @@ def waits_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 def begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
     right = lifecycle.come
 
-    def come(job: str, life: lifecycle.RunLife, comer: Comer, alive: Collection[str]) -> Begin | Join | Late:
+    def come(job: str, life: lifecycle.RunLife, comer: JoiningNode, alive: Collection[str]) -> Begin | Join | Late:
         found = right(job, life, comer, alive)
         return Begin(comer.spec, life.seq) if isinstance(found, Late) else found
 

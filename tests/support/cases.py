@@ -20,7 +20,7 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import Dataset, TensorDataset
 
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 SEED = 3
 
@@ -244,7 +244,7 @@ class Skip(Case):
         self.dataset = _data(60)
         self.model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
-        course = Course(60, self.micro, self.slots, self.epochs, SEED)
+        course = SampleSchedule(60, self.micro, self.slots, self.epochs, SEED)
         bad = [int(i) for i in course.slot_samples(1, 2)[:2]]
         bad += [int(course.slot_samples(4, s)[0]) for s in range(self.slots)]
         self.dataset.tensors[0][bad] = float("nan")

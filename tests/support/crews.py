@@ -31,7 +31,7 @@ from typing import Any, Self
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
-from reknit.events import Event, JobSubmitted, Member, WorkerCaughtUp, WorkerPulse, WorkerRegistered, WorldChanged
+from reknit.events import Event, JobSubmitted, Member, WorkerCaughtUp, WorkerHeartbeat, WorkerRegistered, WorldChanged
 
 WITHIN = 60.0
 
@@ -82,7 +82,7 @@ class Crew:
         self.folder.mkdir()
         self.script, self.options = script, options
         self.events: list[Received] = []
-        self.pulses: dict[str, WorkerPulse] = {}
+        self.pulses: dict[str, WorkerHeartbeat] = {}
         self.processes: dict[str, ForkServerProcess] = {}
         self.generation = 0
         self.worlds: list[WorldChanged] = []
@@ -108,7 +108,7 @@ class Crew:
         self.bus.close(0.0)
 
     def _heard(self, pulse: object) -> None:
-        if isinstance(pulse, WorkerPulse):
+        if isinstance(pulse, WorkerHeartbeat):
             self.pulses[pulse.worker] = pulse
 
     # ------------------------------------------------------------------------------------------------- workers

@@ -332,7 +332,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
         target="n3",
         details="stack",
     ),
-    events.WorkerPulse(
+    events.WorkerHeartbeat(
         worker="n1-0",
         incarnation=4,
         generation=3,
@@ -355,7 +355,7 @@ SAMPLES: tuple[events.Event | events.Pulse, ...] = (
     events.ModeSelected(run="r1", mode="ring", worker="n1-0", reason="called reknit.join()"),
     events.ImportsRecorded(run="r1", imports=b"\x80"),
     events.NodeReady(node="n1", run="r1", members=_MEMBERS, node_rank=2),
-    events.NodePulse(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),
+    events.NodeHeartbeat(node="n1", workers={"n1-0": "S", "n1-1": "T"}, load=1.5, memory_free=2**34),
 )
 STABLE_SAMPLES = tuple(sample for sample in SAMPLES if isinstance(sample, events.STABLE_EVENTS))
 

@@ -17,7 +17,7 @@ import psutil
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import AgentContext
 from reknit.config.discovery.address import split
-from reknit.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodePulse, WorkerPulse
+from reknit.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodeHeartbeat, WorkerHeartbeat
 from reknit.gossip.happening import Happening
 from reknit.gossip.preset import PRESETS
 from reknit.runtime.background_tasks import Tasks
@@ -232,7 +232,7 @@ class Agent:
             await self._bus.pulses(self._on_pulse, job=self._context.job, member=worker)
 
     def _on_pulse(self, _job: str, pulse: AnyPulse) -> None:
-        if isinstance(pulse, WorkerPulse) and (running := self._running.get(pulse.worker)) is not None:
+        if isinstance(pulse, WorkerHeartbeat) and (running := self._running.get(pulse.worker)) is not None:
             running.step = max(running.step, pulse.step)
 
     def _forward_signal(self, number: int) -> None:
@@ -293,7 +293,7 @@ class Agent:
                     await asyncio.to_thread(ahead.begin)
 
     async def _beat(self, bus: Bus) -> None:
-        pulse = NodePulse(
+        pulse = NodeHeartbeat(
             node=self._context.node,
             workers=self._letters,
             rss=self._process.memory_info().rss,

@@ -18,7 +18,7 @@ import msgspec
 
 from reknit.config.child_process_env import AgentContext
 from reknit.config.discovery.address import join
-from reknit.events import JobSubmitted, RankError, WorkerPulse, WorldChanged
+from reknit.events import JobSubmitted, RankError, WorkerHeartbeat, WorldChanged
 from reknit.worker.restart import channel, output
 from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
@@ -232,7 +232,7 @@ class Ranks:
         stack = process.progress.stack if process.progress is not None else ""
         return dataclasses.replace(exited, error=process.error, stack=stack)
 
-    def heartbeats(self) -> tuple[WorkerPulse, ...]:
+    def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
         """Return a heartbeat for each rank that is running."""
         heartbeats = []
         for worker, process in self._processes.items():
@@ -242,7 +242,7 @@ class Ranks:
             if stall is not None and process.progress is not None:
                 stall = msgspec.structs.replace(stall, stack=process.progress.stack)
             heartbeats.append(
-                WorkerPulse(
+                WorkerHeartbeat(
                     worker=worker,
                     incarnation=process.incarnation,
                     generation=0,

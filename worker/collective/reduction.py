@@ -35,9 +35,9 @@ from . import pieces, step_agreement
 from .all_gather import circulate
 from .buffer_schema import ContentsDiffer
 from .pieces import Piece, Shape
-from .step_agreement import Settled, SlotNote, Wishes
+from .step_agreement import Settled, SlotNote, StepRequests
 
-C = TypeVar("C", Wishes, Settled)
+C = TypeVar("C", StepRequests, Settled)
 
 WINDOW = 8
 """Pieces waiting to be sent from which on the first active rather takes in what comes back than folds more of them."""
@@ -110,8 +110,10 @@ class Reduction:
     # blocks until this worker's own slots are computed and returns their buffers in slot order (unused slots of an
     # uneven tail left out); raises when the world moves.
     own: Callable[[], Sequence[Buffer]]
-    wishes: Callable[[], Wishes]  # this worker's wishes, asked for when its turn comes: its own slots are computed then
-    settle: Callable[[Wishes], Settled]  # the last active's decision from all wishes
+    wishes: Callable[
+        [], StepRequests
+    ]  # this worker's wishes, asked for when its turn comes: its own slots are computed then
+    settle: Callable[[StepRequests], Settled]  # the last active's decision from all wishes
     samples: Callable[[int], tuple[int, ...]] = lambda _slot: ()  # ids in a slot, asked for if it is not finite
     # blocks until a worker that computes nothing has looked at its weights; their digest, 0: it cannot tell. Asked for
     # only where a sole active's weights would be compared with nobody's.
@@ -325,7 +327,7 @@ class Reduction:
         if self.doubt:
             wishes = _with_nonfinite_slots(wishes, self._whole or (), where.before, self.cut, self.samples)
         if where.place > 0:
-            heard = _decode_control(self._told, Wishes)
+            heard = _decode_control(self._told, StepRequests)
             _compare_digests(heard, self.step, chain=self.chain, weights=wishes.weights, state=wishes.state)
             if heard.sent != self._got.intdigest():
                 reason = f"diverged: partial sums of step {self.step} arrived other than they were sent"
@@ -428,7 +430,7 @@ def _decode_control(payload: bytes, kind: type[C]) -> C:
     return value
 
 
-def _compare_digests(told: Wishes | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
+def _compare_digests(told: StepRequests | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
     """Break the ring if the received digests differ from this worker's. A digest of 0 is not compared."""
     if told.chain != chain:
         why = f"before step {step} the chain is {told.chain:016x} there and {chain:016x} here"
@@ -442,8 +444,12 @@ def _compare_digests(told: Wishes | Settled, step: int, *, chain: int, weights: 
 
 
 def _with_nonfinite_slots(
-    wishes: Wishes, slots: Sequence[Buffer], first: int, cut: Sequence[Piece], samples: Callable[[int], tuple[int, ...]]
-) -> Wishes:
+    wishes: StepRequests,
+    slots: Sequence[Buffer],
+    first: int,
+    cut: Sequence[Piece],
+    samples: Callable[[int], tuple[int, ...]],
+) -> StepRequests:
     """Name the slots whose gradient is not finite, from `first` on, with their samples."""
     notes = {note.slot: note for note in wishes.notes}
     for slot, buffer in enumerate(slots, first):

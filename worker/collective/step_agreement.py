@@ -46,7 +46,7 @@ class SlotNote:
     goes_on: bool = False  # the optimizer's step takes another round of slots after this one
 
 
-class Wishes(msgspec.Struct, frozen=True, omit_defaults=True):
+class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     """What actives ask for, and tell, while a step is reduced."""
 
     plan: Plan | None = None  # newest plan heard
@@ -102,11 +102,11 @@ class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
     offline: bool = False  # A worker could not reach the broker in this step.
 
 
-def merge(a: Wishes, b: Wishes) -> Wishes:
+def merge(a: StepRequests, b: StepRequests) -> StepRequests:
     """Join two sets of wishes with equal chains and weights, of different slots; the order does not matter."""
     candidates = [p for p in (a.plan, b.plan) if p is not None]
     newest = max(candidates, key=lambda p: (p.generation, p.version), default=None)
-    return Wishes(
+    return StepRequests(
         plan=newest,
         leaving=a.leaving | b.leaving,
         checkpoint=max(a.checkpoint, b.checkpoint),
@@ -130,7 +130,7 @@ def merge(a: Wishes, b: Wishes) -> Wishes:
 
 
 def settle(
-    wishes: Wishes,
+    wishes: StepRequests,
     owners: Sequence[Range],
     slots: int,
     *,
@@ -214,16 +214,16 @@ def fits(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: 
 
 # ------------------------------------------------------------------------------------------------------------- bytes
 
-_HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (Wishes, Settled)}
+_HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (StepRequests, Settled)}
 """A control piece is the pair of its kind and itself: the bytes before the latter."""
 
 
-def encode(control: Wishes | Settled) -> bytes:
+def encode(control: StepRequests | Settled) -> bytes:
     """Bytes of the control piece."""
     return _HEADS[type(control)] + msgpack_codec.encode(control)
 
 
-def decode(data: bytes) -> Wishes | Settled:
+def decode(data: bytes) -> StepRequests | Settled:
     """Decode a control piece. Raises WireError: the bytes are not a control piece."""
     for kind, head in _HEADS.items():
         if data.startswith(head):

@@ -16,7 +16,7 @@ from torch.utils.data import default_collate
 from reknit.events import Content
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.drawn_order import Drawn
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import LaneNote
 
 from . import dataset_fingerprint, script_random_generators
@@ -126,7 +126,7 @@ def _doubt(size: int | None, samples: int, missing: int) -> str:
 class Batches:
     """Micro-batches of a course over a dataset."""
 
-    def __init__(self, dataset: Any, course: Course, collate: Collate | None = None) -> None:
+    def __init__(self, dataset: Any, course: SampleSchedule, collate: Collate | None = None) -> None:
         self.course = course
         self.dataset, self.collate = dataset, collate
         self._last: tuple[int, int, tuple[int, ...]] = (-1, -1, ())

@@ -7,7 +7,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 from .batches import Batches, Collate, length_of
 from .loader import batches_of_loader, own_collate
@@ -51,7 +51,7 @@ def batches_of(
         )
     if isinstance(data, DataLoader):
         return batches_of_loader(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
-    course = Course(length_of(data), _size(micro_batch), slots, epochs, seed)
+    course = SampleSchedule(length_of(data), _size(micro_batch), slots, epochs, seed)
     return Batches(data, course if steps is None else course.of_steps(steps), collate)
 
 

@@ -29,7 +29,7 @@ from torch.utils.data import (
 from reknit.events.parts import Order
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 
 from . import content_digest, script_random_generators
 from .batches import Batches, Collate, Fetch, Fetched, length_of, random_numbers_kept, seed_all
@@ -286,7 +286,7 @@ class LoaderBatches(Batches):
         order: the order, where a sampler draws it.
     """
 
-    def __init__(self, loader: DataLoader[Any], course: Course, order: SamplerOrder | None) -> None:
+    def __init__(self, loader: DataLoader[Any], course: SampleSchedule, order: SamplerOrder | None) -> None:
         collate = own_collate(loader)
         super().__init__(loader.dataset, course, collate)
         self.order = order
@@ -399,7 +399,7 @@ def batches_of_loader(
     if stock and size is not None and _each_once(sampler, samples):  # no table is needed for that
         order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
         left_out = samples % size if loader.drop_last else 0
-        course = Course(samples, size, slots, epochs, seed, order=order, left_out=left_out)
+        course = SampleSchedule(samples, size, slots, epochs, seed, order=order, left_out=left_out)
         return LoaderBatches(loader, course if steps is None else course.of_steps(steps), None)
     drawn, size = _sampler_order(loader.batch_sampler, sampler, samples, seed=seed, seed_all=seed_all)
     if drawn.endless and steps is None:
@@ -407,7 +407,7 @@ def batches_of_loader(
             f"{type(sampler).__name__} gives samples without end",
             hint="say how long to train: ring.steps(loader, steps=…)",
         )
-    course = Course(samples, size, slots, epochs, seed, order="drawn", batches=drawn.count)
+    course = SampleSchedule(samples, size, slots, epochs, seed, order="drawn", batches=drawn.count)
     return LoaderBatches(loader, course if steps is None else course.of_steps(steps), drawn)
 
 

@@ -34,7 +34,7 @@ from reknit.events import Content
 from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.sampling import stream_position
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import Cut, LaneNote, Position
 
 from . import content_digest, script_random_generators
@@ -393,7 +393,13 @@ class StreamBatches(Batches):
     """
 
     def __init__(
-        self, loader: DataLoader[Any], course: Course, collate: Collate | None, *, reader: StreamReader, cut: Cut
+        self,
+        loader: DataLoader[Any],
+        course: SampleSchedule,
+        collate: Collate | None,
+        *,
+        reader: StreamReader,
+        cut: Cut,
     ) -> None:
         super().__init__(loader.dataset, course, collate)
         self._cut = cut
@@ -537,7 +543,7 @@ def batches_of_stream(
             f"{type(dataset).__name__} can be gone through only once, and each worker reads its own part",
             hint="give ring.steps something whose __iter__ begins anew: a torch.utils.data.IterableDataset",
         )
-    course = Course.of_stream(size or 1, slots, epochs, seed, steps=steps)
+    course = SampleSchedule.of_stream(size or 1, slots, epochs, seed, steps=steps)
     split = Split(dataset, slots, Batches(dataset, course, collate).seed, seed, loader.worker_init_fn)
     cut = Cut(slots, size or 1, split.parts, drop_last=loader.drop_last and size is not None)
     reader = StreamReader(split, cut, collate, whole=size is None, seed=seed)

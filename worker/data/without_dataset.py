@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from reknit.events import Content
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 
 from .batches import Batches, Fetched
 
@@ -48,7 +48,7 @@ class Draws(Batches):
     """
 
     def __init__(self, steps: int, slots: int, seed: int) -> None:
-        super().__init__(None, Course(steps * slots, 1, slots, 1, seed, order="draws"))
+        super().__init__(None, SampleSchedule(steps * slots, 1, slots, 1, seed, order="draws"))
         self._got = Fetched(None, 1)  # each draw counts as one, unless the script says another weight
 
     def content(self, _seconds: float, /) -> Content:

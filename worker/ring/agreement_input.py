@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 
 from reknit.checkpoint.manifest import offline_checkpoint_id
-from reknit.worker.collective.step_agreement import NEVER, Wishes
+from reknit.worker.collective.step_agreement import NEVER, StepRequests
 
-from .graceful_leave import Parting
-from .joining.result_stream import Feeder
+from .graceful_leave import GracefulLeave
+from .joining.result_stream import CatchUpServer
 from .ledger_queue import Pending
 from .thread_exchange import Exchange
 
@@ -18,10 +18,10 @@ LAST_CHECKPOINT = 10.0
 """Seconds that the workers of a run that stops go on for its last checkpoint to be asked for, if that never happens."""
 
 
-class Voice:
+class StepRequestBuilder:
     """Speaks for one worker."""
 
-    def __init__(self, shared: Exchange, ledger: Pending, *, parting: Parting, feeder: Feeder) -> None:
+    def __init__(self, shared: Exchange, ledger: Pending, *, parting: GracefulLeave, feeder: CatchUpServer) -> None:
         self._shared = shared
         self._parting = parting
         self._feeder = feeder
@@ -40,7 +40,7 @@ class Voice:
         if self._parting.stopping:
             self._stays_until = 0.0
 
-    def wishes(self) -> Wishes:
+    def wishes(self) -> StepRequests:
         """Return this worker's input to the step agreement. Blocks until its digests are ready (engine thread)."""
         shared = self._shared
         tries = shared.own_tries()
@@ -52,7 +52,7 @@ class Voice:
         offline = shared.outlet.offline
         with shared.cv:
             stopping = self._parting.stopping  # looked at last: what follows from it is never said without it
-            return Wishes(
+            return StepRequests(
                 plan=shared.plan if shared.plan and shared.plan.generation == shared.generation else None,
                 leaving=self._parting.leavers | ({shared.worker} if leaves else frozenset()),
                 checkpoint=shared.checkpoint if shared.step + 1 >= shared.checkpoint_from else "",

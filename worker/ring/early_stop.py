@@ -15,13 +15,13 @@ from collections.abc import Callable, Collection, Sequence
 
 from reknit.events import Range
 from reknit.worker.collective import step_agreement
-from reknit.worker.collective.step_agreement import Settled, Wishes
+from reknit.worker.collective.step_agreement import Settled, StepRequests
 
 from .recovery_decision import heal
 
 
 def settle(
-    wishes: Wishes,
+    wishes: StepRequests,
     owners: Sequence[Range],
     slots: int,
     *,

@@ -24,7 +24,7 @@ _OFFLINE_SHARE = 0.1
 """The share of the grace period that a leaving worker waits for an unreachable broker before it saves."""
 
 
-class Parting:
+class GracefulLeave:
     """The end of a run, for one worker."""
 
     def __init__(self, shared: Exchange, neighbours: Neighbours, ledger: Pending) -> None:

@@ -9,8 +9,8 @@ import time
 
 import psutil
 
-from reknit.events import WorkerPulse
-from reknit.sampling.sample_order import Course
+from reknit.events import WorkerHeartbeat
+from reknit.sampling.sample_order import SampleSchedule
 
 from .thread_exchange import Exchange
 
@@ -21,7 +21,7 @@ _SLOTS = 32
 class Gauge:
     """Measures steps and slots; written by the main thread, read by the bus thread."""
 
-    def __init__(self, shared: Exchange, course: Course) -> None:
+    def __init__(self, shared: Exchange, course: SampleSchedule) -> None:
         self._shared, self._course = shared, course
         self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=2048)
         self._slots: collections.deque[float] = collections.deque(maxlen=_SLOTS)
@@ -45,7 +45,7 @@ class Gauge:
         self._loss = loss
         self._finite = loss is None or math.isfinite(loss)  # of this step: one that was skipped is over
 
-    def pulse(self) -> WorkerPulse:
+    def pulse(self) -> WorkerHeartbeat:
         """The heartbeat for this moment."""
         shared, course = self._shared, self._course
         now = time.monotonic()
@@ -54,7 +54,7 @@ class Gauge:
         span = recent[-1][0] - recent[0][0] if len(recent) > 1 else 0.0
         slots = list(self._slots)
         step = shared.main_step if shared.main_step is not None else shared.step
-        return WorkerPulse(
+        return WorkerHeartbeat(
             worker=shared.worker,
             incarnation=shared.incarnation,
             generation=shared.generation,

@@ -14,7 +14,7 @@ from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
 from reknit.worker.links.link import LinkBroken
 
 from . import hash_chain, recovery_decision
-from .graceful_leave import Parting
+from .graceful_leave import GracefulLeave
 from .joining.state_fetch import Fetcher
 from .ledger_queue import Pending
 from .majority_vote import Wrong
@@ -32,7 +32,7 @@ class Caller:
         links: Neighbours,
         ledger: Pending,
         *,
-        parting: Parting,
+        parting: GracefulLeave,
         learner: Fetcher,
         commit: Callable[[Result], None],  # takes in a result that was sent again
     ) -> None:

@@ -27,14 +27,14 @@ from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.process import cpu_priority
 
 from . import early_stop
-from .agreement_input import Voice
+from .agreement_input import StepRequestBuilder
 from .audit_consequences import Auditor
 from .death_notices import notice_server
-from .graceful_leave import Parting
+from .graceful_leave import GracefulLeave
 from .joining.candidate import Candidate
-from .joining.result_stream import Feeder
+from .joining.result_stream import CatchUpServer
 from .joining.state_fetch import Fetcher
-from .joining.state_server import Teacher
+from .joining.state_server import StateServer
 from .ledger_queue import Pending, Record
 from .majority_vote import Wrong
 from .own_membership import Standing
@@ -61,7 +61,7 @@ class Engine:
         *,
         register: Callable[[int], None],  # announces us anew after a world left us out; gets the last step that we hold
         loss_of: Callable[[Result], float | None],  # reads the global mean loss out of a result buffer, for the ledger
-        ready: Callable[[], object] = lambda: None,  # see `Teacher`
+        ready: Callable[[], object] = lambda: None,  # see `StateServer`
         transport: Transport | None = None,  # adds up; None: the ring's own links
         chance: Callable[[], Sequence[str]] = tuple,  # names generators that the script keeps for itself
     ) -> None:
@@ -70,8 +70,8 @@ class Engine:
         self.ledger = Pending(shared)
         self.report = RecoveryReport(shared)
         self.links_made = 0  # how many rings this worker was linked into
-        self.feeder = Feeder(shared)
-        self._teacher = Teacher(shared, ready)
+        self.feeder = CatchUpServer(shared)
+        self._teacher = StateServer(shared, ready)
         self.listener = (
             None
             if context.alone
@@ -93,7 +93,7 @@ class Engine:
         self._orphans = 0
         self._scrap: list[Buffer] = []
         self._learner = Fetcher(shared)
-        self.parting = Parting(shared, self.neighbours, self.ledger)
+        self.parting = GracefulLeave(shared, self.neighbours, self.ledger)
         self.caller = Caller(
             shared,
             self.neighbours,
@@ -102,7 +102,7 @@ class Engine:
             learner=self._learner,
             commit=lambda result: self._commit(result, publish=False),
         )
-        self.voice = Voice(shared, self.ledger, parting=self.parting, feeder=self.feeder)
+        self.voice = StepRequestBuilder(shared, self.ledger, parting=self.parting, feeder=self.feeder)
         self._auditor = Auditor(shared, chance)
         self.standing = Standing(shared, Candidate(shared, anew=self._anew, fed=self._fed), register)
         shared.on_stray = self._stray

@@ -12,7 +12,7 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import Range, WorldChanged
 from reknit.run.ring_repair_without_broker import Death, left_out
 from reknit.runtime.large_buffers import Buffer
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 from .event_sink import Outlet
 
@@ -27,7 +27,7 @@ class SharedState:
         learning: the weights in memory are not the run's until the copy that was asked for is loaded.
     """
 
-    def __init__(self, context: WorkerContext, outlet: Outlet, course: Course) -> None:
+    def __init__(self, context: WorkerContext, outlet: Outlet, course: SampleSchedule) -> None:
         self.cv = threading.Condition()  # guards everything here
         self.context = context  # what this worker was told at its start; only `incarnation` counts on since
         self.worker, self.incarnation = context.worker, context.incarnation

@@ -16,7 +16,7 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import Range, Terms, WorkerRefused
 from reknit.runtime.errors import RefusedByJob
 from reknit.runtime.large_buffers import Buffer
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.collective.pieces import Shape
 from reknit.worker.collective.redundant_computation import Try
 from reknit.worker.collective.step_agreement import Plan, SlotNote
@@ -53,7 +53,7 @@ class Exchange(SharedState):
         whole: its weights and the results it holds reach `step - 1` without a gap (also when it was evicted meanwhile).
     """
 
-    def __init__(self, context: WorkerContext, outlet: Outlet, course: Course, shape: Shape) -> None:
+    def __init__(self, context: WorkerContext, outlet: Outlet, course: SampleSchedule, shape: Shape) -> None:
         super().__init__(context, outlet, course)
         self.shape = self.own_shape = shape
         self.samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()

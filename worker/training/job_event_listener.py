@@ -30,7 +30,7 @@ AREAS = ("world", "shards", "checkpoint", "job")
 """Areas of the log that a worker follows."""
 
 
-class Hearing:
+class JobEventListener:
     """Hands each event to whom it concerns."""
 
     def __init__(self, shared: Exchange, engine: Engine, saving: Saving, chaos: Chaos) -> None:

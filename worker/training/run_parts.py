@@ -16,7 +16,7 @@ from reknit.checkpoint import policy
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointRestored, Member, WorkerLeaving, WorldChanged, heartbeats
 from reknit.runtime.errors import UsageError
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.collective.select_transport import Choice
 from reknit.worker.data import script_random_generators
 from reknit.worker.data.batches import Batches, Collate
@@ -37,7 +37,7 @@ from .flip_bit import Chaos
 from .gradient.backward_hooks import Arrivals
 from .gradient.flat_buffer import Flat, summary
 from .gradient.multi_round_steps import Accumulation
-from .job_event_listener import AREAS, Hearing
+from .job_event_listener import AREAS, JobEventListener
 from .job_terms import Registration
 from .loop_check import LoopCheck
 from .micro_batch_loop import Slots
@@ -73,7 +73,7 @@ class Parts:
         accumulation: Accumulation | None = None,  # of rounds; None: each round is a step
     ) -> None:
         self.context = context
-        self.course: Course = batches.course
+        self.course: SampleSchedule = batches.course
         self.stage = ""
         self.current: Step | None = None
         self._tracked = tracked
@@ -147,7 +147,9 @@ class Parts:
         self._engine.caller.fresh_digest = 0 if context.init_from else self.replica.digest() or 1
         self._engine.caller.look_for_saved = self.replica.origin.restorable
         self._engine.caller.restorable = self.replica.origin.restorable()
-        self.hearing = Hearing(self.shared, self._engine, self.replica.saving, self._chaos)  # what was heard of the job
+        self.hearing = JobEventListener(
+            self.shared, self._engine, self.replica.saving, self._chaos
+        )  # what was heard of the job
 
     def go_on_from(self, done: int) -> None:
         """The script has loaded a state of its own, with so many steps: before `start`."""

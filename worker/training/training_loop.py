@@ -1,7 +1,7 @@
 """The main thread's side of a run: the loop of the script, and in it what is to be done next.
 
 One `Run` a session, made by `ring.steps(...)`. What it is told to do comes from `next_task.take`; `Slots` has slots
-computed, `Replica` is the state that results are applied to, `Hearing` (bus thread) what the job says.
+computed, `Replica` is the state that results are applied to, `JobEventListener` (bus thread) what the job says.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ no other member is between life and death (Rapid's rule: cut when some are high 
 from __future__ import annotations
 
 from reknit.events import Member
-from reknit.services.membership.state.view import Record, Sight
+from reknit.services.membership.state.view import LocalObservations, LogState
 
 from .failure_detector import Verdict
 from .signs_of_life import node_is_gone
@@ -28,7 +28,7 @@ RELINK = 0.15
 DIVERGED = 0.01  # the same where a worker says that it broke the link itself, since bits differ: no death is behind it
 
 
-def gone_due(record: Record, sight: Sight, verdict: Verdict, now: float) -> bool:
+def gone_due(record: LogState, sight: LocalObservations, verdict: Verdict, now: float) -> bool:
     """True if the members that are gone shall be taken out of the world now."""
     gone = removable(record, verdict)
     if not gone:
@@ -48,7 +48,7 @@ def gone_due(record: Record, sight: Sight, verdict: Verdict, now: float) -> bool
     return since >= LONGEST_BURST or now - sight.gone_changed >= quiet or not _is_burst(record, sight, verdict, now)
 
 
-def removable(record: Record, verdict: Verdict) -> frozenset[str]:
+def removable(record: LogState, verdict: Verdict) -> frozenset[str]:
     """Members whose going needs a new world.
 
     Once the run is complete, finishing alone does not, unless it happened in an older ring: whoever is to be linked
@@ -59,12 +59,12 @@ def removable(record: Record, verdict: Verdict) -> frozenset[str]:
     return frozenset(verdict.dead) | {m.worker for m in record.members if _finished_before(record, m)}
 
 
-def _finished_before(record: Record, member: Member) -> bool:
+def _finished_before(record: LogState, member: Member) -> bool:
     ending = record.ending(member)
     return ending is not None and ending.how == "finished" and 0 < ending.generation < record.generation
 
 
-def _checks_under_way(record: Record, sight: Sight, verdict: Verdict, now: float) -> bool:
+def _checks_under_way(record: LogState, sight: LocalObservations, verdict: Verdict, now: float) -> bool:
     lives = {m.worker: m.incarnation for m in record.members if m.worker not in verdict.gone}
     return any(
         check.urgent and lives.get(worker) == check.incarnation and now - check.at < CHECK_WAIT
@@ -72,7 +72,7 @@ def _checks_under_way(record: Record, sight: Sight, verdict: Verdict, now: float
     )
 
 
-def _is_burst(record: Record, sight: Sight, verdict: Verdict, now: float) -> bool:
+def _is_burst(record: LogState, sight: LocalObservations, verdict: Verdict, now: float) -> bool:
     """True if several died, and it is not the loss of one node with its agent, which is complete."""
     nodes = {m.node for m in record.members if m.worker in verdict.dead}
     left = {m.node for m in record.members if m.worker not in verdict.gone}
@@ -80,14 +80,14 @@ def _is_burst(record: Record, sight: Sight, verdict: Verdict, now: float) -> boo
     return len(verdict.dead) > 1 and not (gone and len(nodes) == 1 and not nodes & left)
 
 
-def relink_due(record: Record, sight: Sight, verdict: Verdict, now: float) -> bool:
+def relink_due(record: LogState, sight: LocalObservations, verdict: Verdict, now: float) -> bool:
     """True if links broke, nobody died of it, and the same members shall link anew."""
     if not record.breaks or verdict.dead or sight.breaks_since is None:
         return False
     return now - sight.breaks_since >= relink_wait(record)
 
 
-def relink_wait(record: Record) -> float:
+def relink_wait(record: LogState) -> float:
     """Seconds from the first report of a broken link to a new generation of the same members."""
     first = DIVERGED if any(b.diverged for b in record.breaks) else RELINK
     wait: float = min(first * 2 ** min(record.relinks, 8), LONGEST)

@@ -10,12 +10,12 @@ import dataclasses
 import functools
 from collections.abc import Mapping, Sequence
 
-from reknit.events import Evidence, Member, WorkerPulse
+from reknit.events import Evidence, Member, WorkerHeartbeat
 from reknit.gossip.detection.reach_verdict import Count, count, observers
 from reknit.gossip.preset import PRESETS, TRAIN, Preset
 from reknit.runtime.wording import some
 from reknit.services.membership.state.phi import SLOW
-from reknit.services.membership.state.view import Record, Sight, Worker, node_key
+from reknit.services.membership.state.view import LocalObservations, LogState, Worker, node_key
 
 from .evidence_kinds import is_proof, observe
 from .signs_of_life import is_cut_off, is_late, is_silent, node_is_gone, phi_of, spoke_since
@@ -60,14 +60,14 @@ class Verdict:
 class Queue:
     """Who waits in the ring for whom, by the heartbeats of this generation, or of one that planned worlds follow."""
 
-    waiting: tuple[WorkerPulse, ...]  # heartbeats of those that wait in the ring
+    waiting: tuple[WorkerHeartbeat, ...]  # heartbeats of those that wait in the ring
     computing: frozenset[str]  # workers that are heard to compute
     waited: float = 0.0  # seconds that the first of them waits by now
     step: float = 0.0  # seconds of their longest step
     who: str = ""  # who waits, in words
 
 
-def judge(record: Record, sight: Sight, now: float) -> Verdict:
+def judge(record: LogState, sight: LocalObservations, now: float) -> Verdict:
     """Return the verdict on every member of the present world."""
     dead: dict[str, tuple[Evidence, ...]] = {}
     suspect: dict[str, tuple[Evidence, ...]] = {}
@@ -108,7 +108,7 @@ def judge(record: Record, sight: Sight, now: float) -> Verdict:
     return Verdict(dead, frozenset(done), suspect, frozenset(slow), frozenset(between), frozenset(nearly))
 
 
-def _is_well(record: Record, sight: Sight, member: Member, now: float) -> bool:
+def _is_well(record: LogState, sight: LocalObservations, member: Member, now: float) -> bool:
     """True if it is heard without any delay and works at no step for too long; then only what was noticed counts."""
     if phi_of(sight, member.worker, now) > 0.0:
         return False
@@ -116,7 +116,9 @@ def _is_well(record: Record, sight: Sight, member: Member, now: float) -> bool:
     return working is None or record.spec is None or now - working[2] <= record.spec.ring_stuck_after
 
 
-def _about(record: Record, sight: Sight, member: Member, queue: Queue, now: float) -> tuple[Evidence, ...]:
+def _about(
+    record: LogState, sight: LocalObservations, member: Member, queue: Queue, now: float
+) -> tuple[Evidence, ...]:
     worker = record.workers.get(member.worker)
     if worker is None or worker.incarnation != member.incarnation:
         return ()
@@ -130,13 +132,15 @@ def _about(record: Record, sight: Sight, member: Member, queue: Queue, now: floa
     return tuple(e for e in found if e is not None)
 
 
-def _disconnect(sight: Sight, member: Member, now: float) -> Evidence | None:
+def _disconnect(sight: LocalObservations, member: Member, now: float) -> Evidence | None:
     if member.worker not in sight.disconnected or is_cut_off(sight, now):
         return None
     return observe("disconnect", member.worker, "broker", "its connection to the broker ended")
 
 
-def _unheard(record: Record, sight: Sight, member: Member, by: tuple[str, ...], now: float) -> tuple[Evidence, ...]:
+def _unheard(
+    record: LogState, sight: LocalObservations, member: Member, by: tuple[str, ...], now: float
+) -> tuple[Evidence, ...]:
     """Silence here, and what the neighbours of its node say, who bear out a shorter one."""
     worker, found = record.workers.get(member.worker), []
     if worker is None or worker.incarnation != member.incarnation:
@@ -151,7 +155,7 @@ def _unheard(record: Record, sight: Sight, member: Member, by: tuple[str, ...], 
     return tuple(found)
 
 
-def _unreachable(record: Record, sight: Sight, worker: Worker, now: float) -> Evidence | None:
+def _unreachable(record: LogState, sight: LocalObservations, worker: Worker, now: float) -> Evidence | None:
     at = sight.noticed.get(("unreachable", worker.worker))
     if at is None or is_cut_off(sight, now):
         return None
@@ -161,7 +165,7 @@ def _unreachable(record: Record, sight: Sight, worker: Worker, now: float) -> Ev
     return observe("unreachable", worker.worker, "membership", detail)
 
 
-def _ring(record: Record, sight: Sight, member: Member) -> list[Evidence]:
+def _ring(record: LogState, sight: LocalObservations, member: Member) -> list[Evidence]:
     """Reports about a member that has not been heard since.
 
     When a link breaks its ends close their other links too, so reports run round the ring. A member that reports a
@@ -180,14 +184,14 @@ def _ring(record: Record, sight: Sight, member: Member) -> list[Evidence]:
     ]
 
 
-def _frozen(record: Record, sight: Sight, worker: Worker) -> Evidence | None:
+def _frozen(record: LogState, sight: LocalObservations, worker: Worker) -> Evidence | None:
     at = sight.noticed.get(("frozen", worker.worker))
     if not worker.frozen or at is None or spoke_since(record, sight, worker.worker, at):
         return None
     return observe("frozen", worker.worker, f"agent of {worker.node}", f"its process is {worker.frozen}")
 
 
-def _queue(record: Record, sight: Sight, now: float) -> Queue:
+def _queue(record: LogState, sight: LocalObservations, now: float) -> Queue:
     """Find who waits in the ring and who is heard to compute."""
     waiting, computing = [], set()
     for member in record.members:
@@ -205,7 +209,7 @@ def _queue(record: Record, sight: Sight, now: float) -> Queue:
     return Queue(tuple(waiting), frozenset(computing), waited, step, _who(waiting))
 
 
-def _progress(record: Record, sight: Sight, member: Member, queue: Queue, now: float) -> Evidence | None:
+def _progress(record: LogState, sight: LocalObservations, member: Member, queue: Queue, now: float) -> Evidence | None:
     if not queue.waiting or record.spec is None:
         return None
     working = sight.working.get(member.worker)
@@ -227,12 +231,12 @@ def _progress(record: Record, sight: Sight, member: Member, queue: Queue, now: f
     return observe("progress", member.worker, "membership", f"{queue.who} for it since {queue.waited:.1f} s")
 
 
-def _who(waiting: Sequence[WorkerPulse]) -> str:
+def _who(waiting: Sequence[WorkerHeartbeat]) -> str:
     """Say who waits; the first of them if they are many, since this is said of each member that they wait for."""
     return f"{some(sorted(p.worker for p in waiting), 4)} wait"
 
 
-def reach(record: Record, sight: Sight, now: float) -> Count:
+def reach(record: LogState, sight: LocalObservations, now: float) -> Count:
     """Find the nodes that their neighbors cannot reach, from the recent reports in the agents' heartbeats."""
     told = {node: silent for node, (at, silent) in sight.reports.items() if now - at < REPORT_FOR}
     reports = {node: silent for node, silent in told.items() if silent is not None}

@@ -14,9 +14,9 @@ from reknit.events import (
     AgentJoined,
     AnyPulse,
     Event,
-    NodePulse,
+    NodeHeartbeat,
     RingBroken,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerRegistered,
     WorkerStuck,
     WorkerUnreachable,
@@ -25,7 +25,7 @@ from reknit.events import (
 from reknit.services.membership.state import trace_of_change
 from reknit.services.membership.state.phi import EVIDENCE, LATE, Window
 from reknit.services.membership.state.record_updates import put
-from reknit.services.membership.state.view import Life, Record, Sight, node_key
+from reknit.services.membership.state.view import LocalObservations, LogState, WorkerIncarnation, node_key
 
 EARS = 0.75  # seconds without any heartbeat of anybody after which the fault is ours: three intervals
 CUT_OFF = 60.0
@@ -35,12 +35,12 @@ PIECE = 512 << 10  # bytes
 THIN = 50e6  # bytes a second; above it a short probe tells more of busy processors than of the line
 
 
-def is_deaf(sight: Sight, now: float) -> bool:
+def is_deaf(sight: LocalObservations, now: float) -> bool:
     """True if nobody at all is heard: then silence says nothing about anybody."""
     return now - sight.heard > EARS
 
 
-def is_cut_off(sight: Sight, now: float) -> bool:
+def is_cut_off(sight: LocalObservations, now: float) -> bool:
     """True if nobody at all is heard, and not for so long yet that all of them may be gone.
 
     A broker that is cut off together with us says of everybody that the connection ended, and nobody answers a dial:
@@ -49,7 +49,7 @@ def is_cut_off(sight: Sight, now: float) -> bool:
     return is_deaf(sight, now) and now - sight.heard < CUT_OFF
 
 
-def hear(record: Record, sight: Sight, heartbeats: Iterable[tuple[AnyPulse, float]]) -> Sight:
+def hear(record: LogState, sight: LocalObservations, heartbeats: Iterable[tuple[AnyPulse, float]]) -> LocalObservations:
     """Apply heartbeats, each with its time of receipt.
 
     This copies mappings that grow with the job, so the caller passes heartbeats in batches.
@@ -62,7 +62,7 @@ def hear(record: Record, sight: Sight, heartbeats: Iterable[tuple[AnyPulse, floa
             streams, disconnected = {key: window.anchored(now) for key, window in streams.items()}, {}
             noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
         heard = now
-        if isinstance(pulse, NodePulse):
+        if isinstance(pulse, NodeHeartbeat):
             key = node_key(pulse.node)
             if pulse.rtt:
                 rtt[pulse.node] = _distances(pulse)
@@ -94,12 +94,12 @@ def hear(record: Record, sight: Sight, heartbeats: Iterable[tuple[AnyPulse, floa
     )
 
 
-def report_in(pulse: NodePulse) -> tuple[str, ...] | None:
+def report_in(pulse: NodeHeartbeat) -> tuple[str, ...] | None:
     """Return the nodes that the sender cannot reach, or None if the sender itself is isolated."""
     return None if pulse.sick else pulse.silent
 
 
-def _update_working(working: dict[str, tuple[int, int, float]], pulse: WorkerPulse, now: float) -> None:
+def _update_working(working: dict[str, tuple[int, int, float]], pulse: WorkerHeartbeat, now: float) -> None:
     """Record when the worker started to compute its current step."""
     before = working.get(pulse.worker)
     if pulse.phase not in ("compute", "user", "evaluate"):
@@ -108,7 +108,7 @@ def _update_working(working: dict[str, tuple[int, int, float]], pulse: WorkerPul
         working[pulse.worker] = (pulse.incarnation, pulse.step, now - pulse.in_phase)
 
 
-def notice(record: Record, sight: Sight, event: Event, now: float) -> Sight:
+def notice(record: LogState, sight: LocalObservations, event: Event, now: float) -> LocalObservations:
     """Note when something of the log was heard; `record` has the event in it already."""
     if isinstance(event, WorldChanged):
         return _new_world(record, sight, event, now)
@@ -132,7 +132,7 @@ def notice(record: Record, sight: Sight, event: Event, now: float) -> Sight:
     return sight
 
 
-def _new_world(record: Record, sight: Sight, event: WorldChanged, now: float) -> Sight:
+def _new_world(record: LogState, sight: LocalObservations, event: WorldChanged, now: float) -> LocalObservations:
     if event.mode == "restart":
         return dataclasses.replace(trace_of_change.begun(sight, event), world_at=now)
     if record.world is not event:
@@ -158,13 +158,15 @@ def _new_world(record: Record, sight: Sight, event: WorldChanged, now: float) ->
     )
 
 
-def disconnected(record: Record, sight: Sight, client_id: int, name: str, now: float) -> tuple[Sight, tuple[Life, ...]]:
+def disconnected(
+    record: LogState, sight: LocalObservations, client_id: int, name: str, now: float
+) -> tuple[LocalObservations, tuple[WorkerIncarnation, ...]]:
     """Fold a disconnect notice in; return the lives whose addresses must be dialled now.
 
     A connection is known by the client id that its owner registered, or, after a reconnect, by its name.
     """
     gone = dict(sight.disconnected)
-    to_check: list[Life] = []
+    to_check: list[WorkerIncarnation] = []
     for worker in record.workers.values():
         if worker.life in record.endings:
             continue
@@ -178,29 +180,29 @@ def disconnected(record: Record, sight: Sight, client_id: int, name: str, now: f
     return dataclasses.replace(sight, disconnected=gone), tuple(to_check)
 
 
-def phi_of(sight: Sight, key: str, now: float) -> float:
+def phi_of(sight: LocalObservations, key: str, now: float) -> float:
     """Phi of a stream; 0 if it was never heard or nobody is."""
     window = sight.streams.get(key)
     return 0.0 if window is None or is_deaf(sight, now) else window.phi(now)
 
 
-def is_silent(sight: Sight, key: str, now: float) -> bool:
+def is_silent(sight: LocalObservations, key: str, now: float) -> bool:
     """True if the silence of this stream is evidence."""
     return phi_of(sight, key, now) >= EVIDENCE
 
 
-def told_of(sight: Sight, node: str) -> tuple[str, ...] | None:
+def told_of(sight: LocalObservations, node: str) -> tuple[str, ...] | None:
     """Whom a node gets no answer from, as it said last; None: it is sick, and cannot tell."""
     report = sight.reports.get(node)
     return report[1] if report is not None else ()
 
 
-def is_late(sight: Sight, key: str, now: float) -> bool:
+def is_late(sight: LocalObservations, key: str, now: float) -> bool:
     """True if its heartbeats are late enough to bear out what others say of it."""
     return phi_of(sight, key, now) >= LATE
 
 
-def node_is_gone(sight: Sight, node: str, now: float, *, at_least: float = 0.0) -> bool:
+def node_is_gone(sight: LocalObservations, node: str, now: float, *, at_least: float = 0.0) -> bool:
     """True if the node's agent is disconnected or silent, for at least so many seconds."""
     key = node_key(node)
     since = sight.disconnected.get(key)
@@ -209,7 +211,7 @@ def node_is_gone(sight: Sight, node: str, now: float, *, at_least: float = 0.0) 
     return is_silent(sight, key, now) and sight.streams[key].silence(now) >= at_least
 
 
-def spoke_since(record: Record, sight: Sight, worker: str, at: float) -> bool:
+def spoke_since(record: LogState, sight: LocalObservations, worker: str, at: float) -> bool:
     """True if this life of the worker was heard after `at`."""
     window, pulse, known = sight.streams.get(worker), sight.pulses.get(worker), record.workers.get(worker)
     return (
@@ -221,7 +223,7 @@ def spoke_since(record: Record, sight: Sight, worker: str, at: float) -> bool:
     )
 
 
-def _distances(pulse: NodePulse) -> dict[str, float]:
+def _distances(pulse: NodeHeartbeat) -> dict[str, float]:
     """Node -> milliseconds: the round trip, and what a piece of a step takes where the line is thin."""
     thin = {node: 1e3 * PIECE / rate for node, rate in pulse.bandwidth.items() if 0 < rate < THIN}
     return {node: ms + thin.get(node, 0.0) for node, ms in pulse.rtt.items()} if thin else pulse.rtt

@@ -36,20 +36,20 @@ from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper
 from reknit.services.membership.state.linkage import Linkage
 from reknit.services.membership.state.record_updates import end, links_with_this_break, put
-from reknit.services.membership.state.view import Ending, Node, Record
+from reknit.services.membership.state.view import Ending, LogState, Node
 from reknit.services.membership.world import dataset_or_script_mismatch, host_list_check, preventive_actions
 
 from . import worker_lifecycle as lives
 
 
-def read(record: Record, event: Event, seq: int, at: float = 0.0) -> Record:
+def read(record: LogState, event: Event, seq: int, at: float = 0.0) -> LogState:
     """Return the record after one event of the job's log; the same object if the event changes nothing."""
     now = dataclasses.replace(record, clock=max(record.clock, at))
     after = _fold(now, event, seq)
     return record if after is now else after
 
 
-def _fold(record: Record, event: Event, seq: int) -> Record:  # noqa: C901, PLR0911, PLR0912 - one line a kind
+def _fold(record: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one line a kind
     change = dataclasses.replace
     match event:
         case JobSubmitted() if lifecycle.begins(event, record.run, over=record.over is not None):
@@ -93,9 +93,9 @@ def _fold(record: Record, event: Event, seq: int) -> Record:  # noqa: C901, PLR0
     return lives.read(record, event, seq)
 
 
-def _submitted(record: Record, event: JobSubmitted) -> Record:
+def _submitted(record: LogState, event: JobSubmitted) -> LogState:
     # Members of an earlier run are forgotten; the generation goes on, it is the fencing token of all runs.
-    return Record(
+    return LogState(
         spec=event,
         mode=event.mode,
         generation=record.generation,
@@ -108,7 +108,7 @@ def _submitted(record: Record, event: JobSubmitted) -> Record:
     )
 
 
-def _drain(record: Record, event: DrainAsked) -> Record:
+def _drain(record: LogState, event: DrainAsked) -> LogState:
     if not record.open:
         return record
     record, target = preventive_actions.done(record, event), event.target
@@ -120,7 +120,7 @@ def _drain(record: Record, event: DrainAsked) -> Record:
     return dataclasses.replace(record, nodes=put(record.nodes, target, dataclasses.replace(node, draining=True)))
 
 
-def _node_joined(record: Record, event: AgentJoined, seq: int) -> Record:
+def _node_joined(record: LogState, event: AgentJoined, seq: int) -> LogState:
     node = Node(event.node, event.nproc, event.client_id, seq, event.host, event.labels, event.gossip, room=event.room)
     if event.again:
         record = _with_workers_of(record, event.node, seq)
@@ -140,7 +140,7 @@ def _node_joined(record: Record, event: AgentJoined, seq: int) -> Record:
     return dataclasses.replace(record, nodes=put(record.nodes, event.node, node), started=started, dampers=dampers)
 
 
-def _with_workers_of(record: Record, node: str, seq: int) -> Record:
+def _with_workers_of(record: LogState, node: str, seq: int) -> LogState:
     """An agent says once more that it is there, for the log was lost: its workers are those that it had."""
     workers = {
         name: dataclasses.replace(w, seq=max(w.seq, seq)) if w.node == node else w for name, w in record.workers.items()
@@ -148,7 +148,7 @@ def _with_workers_of(record: Record, node: str, seq: int) -> Record:
     return dataclasses.replace(record, workers=workers)
 
 
-def _node_left(record: Record, event: AgentLeft) -> Record:
+def _node_left(record: LogState, event: AgentLeft) -> LogState:
     node = record.nodes.get(event.node)
     going = [life for life, where in record.living.items() if where == event.node]
     if lifecycle.is_old_news(event, node.seq if node is not None else -1, lives=bool(going) and record.mode == "ring"):
@@ -166,20 +166,20 @@ def _node_left(record: Record, event: AgentLeft) -> Record:
     return record
 
 
-def _broken(record: Record, event: RingBroken) -> Record:
+def _broken(record: LogState, event: RingBroken) -> LogState:
     names = {m.worker for m in record.members}
     if (event.worker, event.incarnation) not in record.lives or event.peer not in names - {event.worker}:
         return record
     return dataclasses.replace(record, breaks=(*record.breaks, event))
 
 
-def _whole(record: Record) -> Record:
+def _whole(record: LogState) -> LogState:
     """A step came round: the ring of the present world is whole."""
     inside = {m.worker for m in record.members}
     return dataclasses.replace(record, relinks=0, linkage=Linkage(), apart=record.apart - inside)
 
 
-def _restored(record: Record, event: CheckpointRestored) -> Record:
+def _restored(record: LogState, event: CheckpointRestored) -> LogState:
     base = record.base if record.began else event.step
     workers, who = record.workers, record.workers.get(event.worker)
     if who is not None and who.life not in record.endings:  # the others learn from it
@@ -190,7 +190,7 @@ def _restored(record: Record, event: CheckpointRestored) -> Record:
     )
 
 
-def _world(record: Record, event: WorldChanged, seq: int) -> Record:
+def _world(record: LogState, event: WorldChanged, seq: int) -> LogState:
     if event.generation <= record.generation:
         return dataclasses.replace(record, world_seq=max(seq, record.world_seq))
     before = record.members
@@ -221,7 +221,7 @@ def _world(record: Record, event: WorldChanged, seq: int) -> Record:
     return dataclasses.replace(record, world=event, breaks=(), knit=knit, at_work=at_work)
 
 
-def _count_break(record: Record, event: WorldChanged) -> Record:
+def _count_break(record: LogState, event: WorldChanged) -> LogState:
     """Count a relink of unchanged members, and the link that made it necessary."""
     lives = {(m.worker, m.incarnation) for m in event.members}
     if lives < record.lives and not event.apart:  # a death mends no link

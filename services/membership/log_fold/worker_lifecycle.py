@@ -32,14 +32,14 @@ from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper
 from reknit.services.membership.state.job_compatibility import arithmetic, essential
 from reknit.services.membership.state.record_updates import alive, change, end, found, put
-from reknit.services.membership.state.view import Ending, Failure, Life, Node, Record, Started, Worker
+from reknit.services.membership.state.view import Ending, Failure, LogState, Node, Started, Worker, WorkerIncarnation
 from reknit.services.membership.world.dataset_or_script_mismatch import changed, is_strange, other_code
 
 _KEPT_FAILURES = 256
 _RUNS = frozenset("RSI")  # kernel process states of a process that runs or could: running, sleeping, idle
 
 
-def read(record: Record, event: Event, seq: int) -> Record:  # noqa: C901, PLR0911, PLR0912 - one line a kind
+def read(record: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one line a kind
     """Return the record after one event of a worker; the same object if it changes nothing."""
     match event:
         case WorkerStarted() if record.open:
@@ -80,7 +80,7 @@ def read(record: Record, event: Event, seq: int) -> Record:  # noqa: C901, PLR09
             return _unreachable(record, worker, event) if worker.address == event.address else record
 
 
-def _started(record: Record, event: WorkerStarted) -> Record:
+def _started(record: LogState, event: WorkerStarted) -> LogState:
     record = _ended_with_their_agent(record, event)
     known = record.workers.get(event.worker)
     older = known is not None and known.node == event.node and known.incarnation < event.incarnation
@@ -94,7 +94,7 @@ def _started(record: Record, event: WorkerStarted) -> Record:
     )
 
 
-def _ended_with_their_agent(record: Record, event: WorkerStarted) -> Record:
+def _ended_with_their_agent(record: LogState, event: WorkerStarted) -> LogState:
     """An agent that starts workers was alone in its name: whoever an agent before it started went with that one.
 
     Its own may have registered before its `node.joined` was stored: theirs are later incarnations.
@@ -110,7 +110,7 @@ def _ended_with_their_agent(record: Record, event: WorkerStarted) -> Record:
     return record
 
 
-def _of_this_run(record: Record, life: Life) -> bool:
+def _of_this_run(record: LogState, life: WorkerIncarnation) -> bool:
     """True if the process was forked or let in during this run; late news of an earlier run's processes is not ours."""
     forked, known = record.started.get(life[0]), record.workers.get(life[0])
     return (
@@ -120,7 +120,7 @@ def _of_this_run(record: Record, life: Life) -> bool:
     )
 
 
-def _life_of(record: Record, event: WorkerDying | WorkerExited) -> Life:
+def _life_of(record: LogState, event: WorkerDying | WorkerExited) -> WorkerIncarnation:
     """The life that ended; a process that came back after an eviction may have a newer one than its agent knows."""
     known = record.workers.get(event.worker)
     if (
@@ -132,7 +132,7 @@ def _life_of(record: Record, event: WorkerDying | WorkerExited) -> Life:
     return event.worker, event.incarnation
 
 
-def _dying(record: Record, event: WorkerDying) -> Record:
+def _dying(record: LogState, event: WorkerDying) -> LogState:
     """The process ends; what that means beyond its place in the ring is told by its exit."""
     ended = [alive(record, *_life_of(record, event)), *(_of_pid(record, event, *o) for o in event.others.items())]
     for worker in ended:
@@ -144,7 +144,7 @@ def _dying(record: Record, event: WorkerDying) -> Record:
     return record
 
 
-def _of_pid(record: Record, event: WorkerDying, name: str, pid: int) -> Worker | None:
+def _of_pid(record: LogState, event: WorkerDying, name: str, pid: int) -> Worker | None:
     """The worker that is this very process, if its life goes on."""
     known = record.workers.get(name)
     if known is None or (known.node, known.pid) != (event.node, pid) or known.life in record.endings:
@@ -152,7 +152,7 @@ def _of_pid(record: Record, event: WorkerDying, name: str, pid: int) -> Worker |
     return known
 
 
-def _exited(record: Record, event: WorkerExited) -> Record:
+def _exited(record: LogState, event: WorkerExited) -> LogState:
     life = _life_of(record, event)
     before = record.endings.get(life)
     if not _of_this_run(record, life) or (before is not None and before.code is not None):
@@ -179,11 +179,11 @@ def _exited(record: Record, event: WorkerExited) -> Record:
     return end(record, life, Ending("left" if polite else "died", evidence, event.node, code=event.code))
 
 
-def _is_of(failure: Failure, life: Life) -> bool:
+def _is_of(failure: Failure, life: WorkerIncarnation) -> bool:
     return (failure.worker, failure.incarnation) == life
 
 
-def _at_the_door(record: Record, node: str, life: Life) -> bool:
+def _at_the_door(record: LogState, node: str, life: WorkerIncarnation) -> bool:
     """True if the life is in no world and its node is in quarantine: what it does there costs the job nothing."""
     damper = record.dampers.get(node)
     return damper is not None and record.clock < damper.quarantined_until and life not in record.lives
@@ -205,7 +205,7 @@ def _last_words(text: str) -> list[str]:
     return [line for line in lines if line and not line.startswith("hint:")]
 
 
-def _failed(record: Record, event: WorkerFailed) -> Record:
+def _failed(record: LogState, event: WorkerFailed) -> LogState:
     life = (event.worker, event.incarnation)
     before = record.endings.get(life)
     told = before is not None and (before.how != "died" or any(_is_of(f, life) for f in record.failures))
@@ -232,7 +232,9 @@ def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
     return "external" if damping.is_external(event) else "crash"
 
 
-def _fail(record: Record, life: Life, event: WorkerFailed | WorkerExited, *, registered: bool) -> Record:
+def _fail(
+    record: LogState, life: WorkerIncarnation, event: WorkerFailed | WorkerExited, *, registered: bool
+) -> LogState:
     """Record a failure, and count it against the worker's node unless the node cannot be at fault."""
     step = event.step if isinstance(event, WorkerFailed) else event.last_step
     new_failure = functools.partial(
@@ -269,12 +271,12 @@ def one_node(nodes: Iterable[Node]) -> bool:
     return sum(not node.left for node in nodes) <= 1
 
 
-def _node_of(record: Record, life: Life) -> str:
+def _node_of(record: LogState, life: WorkerIncarnation) -> str:
     known, forked = record.workers.get(life[0]), record.started.get(life[0])
     return known.node if known is not None else forked.node if forked is not None else ""
 
 
-def _finished(record: Record, worker: Worker, event: WorkerFinished) -> Record:
+def _finished(record: LogState, worker: Worker, event: WorkerFinished) -> LogState:
     asked = record.stop is not None or record.is_leaving(worker.member("active"))
     complete = not asked or (record.terms is not None and event.step >= steps_of(record.terms))
     evidence = observe("leave", event.worker, event.worker, f"it finished at step {event.step}")
@@ -296,7 +298,7 @@ def steps_of(terms: Terms) -> int:
     return course.steps if course else 0
 
 
-def _unreachable(record: Record, worker: Worker, event: WorkerUnreachable) -> Record:
+def _unreachable(record: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
     if event.lost:  # should it live after all, its agent replaces it
         evidence = observe("unreachable", event.worker, event.observer, event.error)
         return end(record, worker.life, Ending("died", evidence, worker.node))
@@ -308,7 +310,7 @@ def _unreachable(record: Record, worker: Worker, event: WorkerUnreachable) -> Re
     return end(record, worker.life, Ending("left" if asked else "died", evidence, worker.node))
 
 
-def registered(record: Record, event: WorkerRegistered, seq: int) -> Record:
+def registered(record: LogState, event: WorkerRegistered, seq: int) -> LogState:
     """A worker registers: anew, once more, or it is not welcome."""
     life = (event.worker, event.incarnation)
     known = record.workers.get(event.worker)
@@ -348,7 +350,7 @@ def registered(record: Record, event: WorkerRegistered, seq: int) -> Record:
     )
 
 
-def _unwelcome(record: Record, known: Worker | None, event: WorkerRegistered) -> str:
+def _unwelcome(record: LogState, known: Worker | None, event: WorkerRegistered) -> str:
     """Why this registration must not be let in; empty if it may."""
     if event.run != record.run:
         return f"it belongs to run {event.run}, the job is in run {record.run}"
@@ -369,7 +371,7 @@ def _unwelcome(record: Record, known: Worker | None, event: WorkerRegistered) ->
     )
 
 
-def _note_arithmetic(record: Record, event: WorkerRegistered) -> Record:
+def _note_arithmetic(record: LogState, event: WorkerRegistered) -> LogState:
     """One that is let in although it may compute other bits: the run is not exact with it."""
     difference = arithmetic(record.terms, event.terms) if record.terms is not None else changed(record, event)
     if not difference:
@@ -377,7 +379,7 @@ def _note_arithmetic(record: Record, event: WorkerRegistered) -> Record:
     return dataclasses.replace(record, inexact=put(record.inexact, (event.worker, event.incarnation), difference))
 
 
-def _again(record: Record, known: Worker, event: WorkerRegistered, seq: int) -> Record:
+def _again(record: LogState, known: Worker, event: WorkerRegistered, seq: int) -> LogState:
     """The same process registers once more: back after an eviction, or its connection is new."""
     ending = record.endings.get(known.life)
     if ending is None:
@@ -397,7 +399,7 @@ def _again(record: Record, known: Worker, event: WorkerRegistered, seq: int) -> 
     )
 
 
-def _back(record: Record, known: Worker) -> Record:
+def _back(record: LogState, known: Worker) -> LogState:
     """The process of this life is there again: if it was evicted, its node has flapped."""
     ending = record.endings.get(known.life)
     if ending is None or ending.how != "evicted":
@@ -406,7 +408,7 @@ def _back(record: Record, known: Worker) -> Record:
     return dataclasses.replace(found(record, known.node), dampers=put(record.dampers, known.node, damper))
 
 
-def _retire_address(record: Record, event: WorkerRegistered) -> Record:
+def _retire_address(record: LogState, event: WorkerRegistered) -> LogState:
     """Whoever had the address before is gone: two processes cannot listen there."""
     for other in record.workers.values():
         if other.address == event.address and other.worker != event.worker and other.life not in record.endings:
@@ -417,7 +419,7 @@ def _retire_address(record: Record, event: WorkerRegistered) -> Record:
     return record
 
 
-def refused(record: Record, event: WorkerRefused) -> Record:
+def refused(record: LogState, event: WorkerRefused) -> LogState:
     """A worker was told that it is not let in; or by the others of its ring, that it must not go on."""
     life = (event.worker, event.incarnation)
     record = dataclasses.replace(record, refused=record.refused | {life})

@@ -15,7 +15,7 @@ import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
-from reknit.services.membership.state.view import Node, Record, Sight
+from reknit.services.membership.state.view import LocalObservations, LogState, Node
 
 LEVELS = ("region", "zone", "rack")
 """Labels that say where a node stands, from wide to narrow. Nodes without one of them stand together."""
@@ -120,6 +120,6 @@ def _chain(count: int, apart: Mapping[tuple[int, int], float], *, closed: bool) 
     return chain if length(chain) < length(own) else own
 
 
-def of(record: Record, sight: Sight | None = None) -> Topology:
+def of(record: LogState, sight: LocalObservations | None = None) -> Topology:
     """Return what is known of the nodes; without `sight` only what is on the log, the same for every reader of it."""
     return Topology(record.nodes, sight.rtt if sight is not None else {})

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from .view import Ending, Life, Record, Worker
+from .view import Ending, LogState, Worker, WorkerIncarnation
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -17,12 +17,12 @@ def put(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
     return {**mapping, key: value}
 
 
-def end(record: Record, life: Life, ending: Ending) -> Record:
+def end(record: LogState, life: WorkerIncarnation, ending: Ending) -> LogState:
     """Return the record with one life ended."""
     return dataclasses.replace(record, endings=put(record.endings, life, ending))
 
 
-def alive(record: Record, worker: str, incarnation: int) -> Worker | None:
+def alive(record: LogState, worker: str, incarnation: int) -> Worker | None:
     """Return the registered worker if this very life goes on."""
     known = record.workers.get(worker)
     if known is None or known.incarnation != incarnation or known.life in record.endings:
@@ -30,13 +30,13 @@ def alive(record: Record, worker: str, incarnation: int) -> Worker | None:
     return known
 
 
-def change(record: Record, worker: Worker, **changes: Any) -> Record:
+def change(record: LogState, worker: Worker, **changes: Any) -> LogState:
     """Return the record with one worker changed."""
     changed = dataclasses.replace(worker, **changes)
     return dataclasses.replace(record, workers=put(record.workers, worker.worker, changed))
 
 
-def found(record: Record, name: str) -> Record:
+def found(record: LogState, name: str) -> LogState:
     """A process of the node speaks: if its agent was held for gone, it was only cut off."""
     node = record.nodes.get(name)
     if node is None or not node.lost:
@@ -44,7 +44,7 @@ def found(record: Record, name: str) -> Record:
     return dataclasses.replace(record, nodes=put(record.nodes, name, dataclasses.replace(node, left=False, lost=False)))
 
 
-def links_with_this_break(record: Record) -> dict[tuple[str, str], int]:
+def links_with_this_break(record: LogState) -> dict[tuple[str, str], int]:
     """How often each link broke while both ends lived, the present break included."""
     first = record.breaks[0]
     low, high = sorted((first.worker, first.peer))

@@ -18,14 +18,14 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.service_runner.reducer_types import Opening
-from reknit.services.membership.state.view import Record, Sight
+from reknit.service_runner.reducer_types import TraceStart
+from reknit.services.membership.state.view import LocalObservations, LogState
 
 LEAD = 0.001  # seconds between noticing something and saying it: what noticed it first still lies within its trace
 PASSED = 10.0  # seconds after which the first word was of something that has passed: a worker that stood still goes on
 
 
-def note(record: Record, sight: Sight, event: Event, trace: str, wall: float) -> Sight:
+def note(record: LogState, sight: LocalObservations, event: Event, trace: str, wall: float) -> LocalObservations:
     """Note the trace of a worker that comes, and when the first word was said of what makes the next world."""
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
         if not trace or sight.comes.get(event.worker) == trace:
@@ -36,24 +36,26 @@ def note(record: Record, sight: Sight, event: Event, trace: str, wall: float) ->
     return sight
 
 
-def of_world(record: Record, sight: Sight, world: WorldChanged, dead: frozenset[str]) -> tuple[str, Opening | None]:
+def of_world(
+    record: LogState, sight: LocalObservations, world: WorldChanged, dead: frozenset[str]
+) -> tuple[str, TraceStart | None]:
     """The traceparent of the join that a world completes, or what its own trace begins with; neither: no story."""
     since = max(sight.since - LEAD, 0.0)
     if dead.intersection(world.removed):
-        return "", Opening("worker.died", world.reason, since)
+        return "", TraceStart("worker.died", world.reason, since)
     if world.apart:
-        return "", Opening("ring.split", world.reason, since)
+        return "", TraceStart("ring.split", world.reason, since)
     if record.breaks:
-        return "", Opening("ring.broken", world.reason, since)
+        return "", TraceStart("ring.broken", world.reason, since)
     if world.removed:
-        return "", Opening("worker.left", since=since)
+        return "", TraceStart("worker.left", since=since)
     if world.status != "running":
         return "", None
     comes = next((trace for member in world.members if (trace := sight.comes.get(member.worker))), "")
-    return comes, None if comes else Opening("worker.joined" if world.added else "ring.changed")
+    return comes, None if comes else TraceStart("worker.joined" if world.added else "ring.changed")
 
 
-def begun(sight: Sight, world: WorldChanged) -> Sight:
+def begun(sight: LocalObservations, world: WorldChanged) -> LocalObservations:
     """Forget what led to a world: the next one has a trace of its own."""
     inside = {m.worker for m in world.members} if world.status == "running" else set()
     return dataclasses.replace(
@@ -61,7 +63,7 @@ def begun(sight: Sight, world: WorldChanged) -> Sight:
     )
 
 
-def _tells(record: Record, event: Event) -> bool:
+def _tells(record: LogState, event: Event) -> bool:
     """True if this may be the first word of the next change; late news of a death that is settled are not."""
     match event:
         case RingBroken():

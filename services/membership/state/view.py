@@ -1,8 +1,8 @@
-"""What membership knows of one job, frozen.
+"""The membership service's immutable state for one job.
 
-`Record` is what the log says: two services that read the same log hold equal records, and so does one that was killed
-and started again. `Sight` is what this process sees for itself: heartbeats by its own clock, disconnect notices, when
-it noticed what. Decisions need both; nothing in `Sight` is needed to go on after a restart, it fills again by itself.
+`LogState` is derived from the event log, so it is equal in all instances that have read the same log, including one
+that was restarted. `LocalObservations` holds what only this process has observed, such as heartbeat times and
+disconnect notifications. Decisions need both, but local observations are simply collected again after a restart.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from reknit.events import (
     RingBroken,
     Stall,
     Terms,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorldChanged,
 )
 from reknit.run import lifecycle
@@ -36,7 +36,7 @@ from .damping import Damper
 from .linkage import Linkage
 from .phi import Window
 
-Life = tuple[str, int]  # one life of a worker: its id and incarnation
+WorkerIncarnation = tuple[str, int]  # The ID of a worker, and its incarnation number.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Worker:
     """File of its script -> digest; the script itself is the first."""
 
     @property
-    def life(self) -> Life:
+    def life(self) -> WorkerIncarnation:
         """Id and incarnation."""
         return self.worker, self.incarnation
 
@@ -141,7 +141,7 @@ class Failure:
 
 
 @dataclasses.dataclass(frozen=True)
-class Record:
+class LogState:
     """What the log says about the present run of the job.
 
     What follows from it is worked out once: ten times a second a thousand workers are looked at, and it seldom changes.
@@ -156,14 +156,16 @@ class Record:
     """What the dataset held in the run that this one goes on from, as far as it was told."""
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
     started: Mapping[str, Started] = dataclasses.field(default_factory=dict)
-    leasing: frozenset[Life] = frozenset()  # who takes leased shards
+    leasing: frozenset[WorkerIncarnation] = frozenset()  # who takes leased shards
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    endings: Mapping[Life, Ending] = dataclasses.field(default_factory=dict)
-    refusals: Mapping[Life, str] = dataclasses.field(default_factory=dict)  # lives that must not be let in, and why
-    refused: frozenset[Life] = frozenset()  # those that were told so
-    inexact: Mapping[Life, str] = dataclasses.field(default_factory=dict)
+    endings: Mapping[WorkerIncarnation, Ending] = dataclasses.field(default_factory=dict)
+    refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(
+        default_factory=dict
+    )  # lives that must not be let in, and why
+    refused: frozenset[WorkerIncarnation] = frozenset()  # those that were told so
+    inexact: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
     """Lives that were let in although their arithmetic differs, and in what."""
-    inexact_told: frozenset[Life] = frozenset()  # those of which the job was told
+    inexact_told: frozenset[WorkerIncarnation] = frozenset()  # those of which the job was told
     generation: int = 0  # of the newest world of the job, in this run or an earlier one
     world: WorldChanged | None = None  # the newest world of this run
     at_work: int = 0
@@ -233,12 +235,12 @@ class Record:
         return self.endings.get((member.worker, member.incarnation))
 
     @functools.cached_property
-    def lives(self) -> frozenset[Life]:
+    def lives(self) -> frozenset[WorkerIncarnation]:
         """Lives of the members."""
         return frozenset((m.worker, m.incarnation) for m in self.members)
 
     @functools.cached_property
-    def living(self) -> dict[Life, str]:
+    def living(self) -> dict[WorkerIncarnation, str]:
         """Lives that were let in or forked and have not ended -> their nodes."""
         known = {w.life: w.node for w in self.workers.values()}
         known |= {(s.worker, s.incarnation): s.node for s in self.started.values()}
@@ -285,12 +287,12 @@ class Check:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Sight:
+class LocalObservations:
     """What this process sees; all times are its own monotonic seconds."""
 
     streams: Mapping[str, Window] = dataclasses.field(default_factory=dict)
     """Worker id, or `@` and node id -> its heartbeats."""
-    pulses: Mapping[str, WorkerPulse] = dataclasses.field(default_factory=dict)  # worker -> its newest heartbeat
+    pulses: Mapping[str, WorkerHeartbeat] = dataclasses.field(default_factory=dict)  # worker -> its newest heartbeat
     working: Mapping[str, tuple[int, int, float]] = dataclasses.field(default_factory=dict)
     """Worker -> (incarnation, step, since when it computes that step)."""
     disconnected: Mapping[str, float] = dataclasses.field(default_factory=dict)
@@ -304,7 +306,7 @@ class Sight:
     """Node -> node -> round trip in milliseconds, more over a thin line; from the first one's newest heartbeat."""
     reports: Mapping[str, tuple[float, tuple[str, ...] | None]] = dataclasses.field(default_factory=dict)
     """Node -> when it said last whom it gets no answer from, and whom, None: it is sick; only of who misses some."""
-    stalls: Mapping[str, Mapping[Life, Stall]] = dataclasses.field(default_factory=dict)
+    stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(default_factory=dict)
     """Node -> its stalled ranks, from its latest heartbeat (restart mode)."""
     heard: float = 0.0  # last heartbeat of anybody
     world_at: float = -1e9
@@ -329,12 +331,12 @@ class View:
 
     job: str
     proposer: str  # unique name of this process, part of the ids of the worlds it proposes
-    record: Record = dataclasses.field(default_factory=Record)
-    sight: Sight = dataclasses.field(default_factory=Sight)
+    record: LogState = dataclasses.field(default_factory=LogState)
+    sight: LocalObservations = dataclasses.field(default_factory=LocalObservations)
     pending_heartbeats: tuple[tuple[AnyPulse, float], ...] = ()
     """Heartbeats and their times of receipt. They are applied to `sight` before any other input is handled."""
 
 
 def node_key(node: str) -> str:
-    """Key of an agent's stream in `Sight`; `@` cannot begin a worker's name."""
+    """Key of an agent's stream in `LocalObservations`; `@` cannot begin a worker's name."""
     return f"@{node}"

@@ -14,21 +14,21 @@ from collections.abc import Collection
 
 from reknit.services.membership.detection.signs_of_life import is_silent, spoke_since
 from reknit.services.membership.state.damping import Kept, door
-from reknit.services.membership.state.view import Record, Sight, Worker
+from reknit.services.membership.state.view import LocalObservations, LogState, Worker
 
 JOIN_WINDOW = 0.1  # seconds that a joiner waits for others, so that several come in with one world
 JOIN_PATIENCE = 1.0  # ... and for others that still learn.
 QUIET_AFTER_WORLD = 0.3  # seconds after a world change in which joiners wait longer
 
 
-def outside(record: Record) -> tuple[Worker, ...]:
+def outside(record: LogState) -> tuple[Worker, ...]:
     """Workers that wait to be let in, in order of arrival: none that is on its way out, nobody when the run ends."""
     if record.completed() or record.stop is not None:
         return ()
     return tuple(w for w in record.waiting if not record.is_leaving(w.member("active")))
 
 
-def joiners(record: Record, sight: Sight, gone: Collection[str], now: float) -> tuple[Worker, ...]:
+def joiners(record: LogState, sight: LocalObservations, gone: Collection[str], now: float) -> tuple[Worker, ...]:
     """Workers that the next world takes in, in order of arrival.
 
     While a ring runs: those that have caught up, are not kept out and not under suspicion; a silent one would hold up
@@ -41,36 +41,36 @@ def joiners(record: Record, sight: Sight, gone: Collection[str], now: float) -> 
     return tuple(w for w in workers if w.current and w.node not in shut and not is_suspect(record, sight, w, now))
 
 
-def kept_out(record: Record, sight: Sight, now: float) -> dict[str, Kept]:
+def kept_out(record: LogState, sight: LocalObservations, now: float) -> dict[str, Kept]:
     """Nodes whose new workers are not let in now, each with the reason."""
     return door(record.dampers, now + sight.ahead)
 
 
-def at_the_door(record: Record, sight: Sight, now: float) -> dict[str, Kept]:
+def at_the_door(record: LogState, sight: LocalObservations, now: float) -> dict[str, Kept]:
     """The same, only nodes that have workers waiting."""
     waiting = {w.node for w in outside(record)}
     return {node: why for node, why in kept_out(record, sight, now).items() if node in waiting}
 
 
-def welcome(record: Record, sight: Sight, now: float) -> tuple[Worker, ...]:
+def welcome(record: LogState, sight: LocalObservations, now: float) -> tuple[Worker, ...]:
     """Workers outside whose nodes are not kept out, in order of arrival."""
     shut = kept_out(record, sight, now)
     return tuple(w for w in outside(record) if w.node not in shut)
 
 
-def learning(record: Record, gone: Collection[str]) -> tuple[Worker, ...]:
+def learning(record: LogState, gone: Collection[str]) -> tuple[Worker, ...]:
     """Candidates that have not caught up yet, in order of arrival."""
     return tuple(w for w in outside(record) if not w.current) if record.teaches(gone) else ()
 
 
-def joins_due(sight: Sight, now: float, *, others: bool) -> bool:
+def joins_due(sight: LocalObservations, now: float, *, others: bool) -> bool:
     """True if the joiners that wait have waited long enough for others."""
     since = sight.joins_since
     window = JOIN_PATIENCE if others else JOIN_WINDOW
     return since is not None and now >= max(since + window, sight.world_at + QUIET_AFTER_WORLD)
 
 
-def is_suspect(record: Record, sight: Sight, worker: Worker, now: float) -> bool:
+def is_suspect(record: LogState, sight: LocalObservations, worker: Worker, now: float) -> bool:
     """True if there is anything at all against a worker that is in no ring; for a member that would not be enough."""
 
     def taken_back(what: str) -> bool:

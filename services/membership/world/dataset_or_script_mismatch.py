@@ -13,14 +13,14 @@ from collections.abc import Sequence
 
 from reknit.events import Content, WorkerRegistered
 from reknit.sampling.dataset_content import differing
-from reknit.services.membership.state.view import Life, Record, Sight, Worker
+from reknit.services.membership.state.view import LocalObservations, LogState, Worker, WorkerIncarnation
 
 from .quorum_and_size import may_begin
 
 _LISTED = 4
 
 
-def strangers(record: Record, sight: Sight, now: float) -> dict[Life, str]:
+def strangers(record: LogState, sight: LocalObservations, now: float) -> dict[WorkerIncarnation, str]:
     """Return workers that must not begin together with the others, and why; nobody before a ring may begin."""
     if record.knit or record.began:
         return {}
@@ -28,7 +28,7 @@ def strangers(record: Record, sight: Sight, now: float) -> dict[Life, str]:
     return odd(there) if may_begin(record, sight, there, now) else {}
 
 
-def odd(workers: Sequence[Worker]) -> dict[Life, str]:
+def odd(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]:
     """Return those of the workers, in order of arrival, whose data are not those of most, and why."""
     groups: list[list[Worker]] = []
     for worker in workers:
@@ -43,7 +43,7 @@ def odd(workers: Sequence[Worker]) -> dict[Life, str]:
     return {w.life: _words(most[0], w) for group in groups if group is not most for w in group}
 
 
-def is_strange(record: Record, event: WorkerRegistered) -> str:
+def is_strange(record: LogState, event: WorkerRegistered) -> str:
     """Why a newcomer's data do not fit those of a run that has begun; empty if they do."""
     if not record.began and not record.knit:
         return ""
@@ -54,13 +54,13 @@ def is_strange(record: Record, event: WorkerRegistered) -> str:
     return _words(known, Worker(event.worker, 0, "", 0, "", content=event.terms.content))
 
 
-def content_of(record: Record) -> Content:
+def content_of(record: LogState) -> Content:
     """Return what the dataset held in a run, for one that goes on from it; of who was let in."""
     there = (w for w in record.workers.values() if w.life not in record.refusals and w.content.samples)
     return next(there, Worker("", 0, "", 0, "")).content if record.began else record.content
 
 
-def changed(record: Record, event: WorkerRegistered) -> str:
+def changed(record: LogState, event: WorkerRegistered) -> str:
     """Say what the first worker of a run finds changed in its data since the run before; empty if nothing is."""
     which = differing(record.content, event.terms.content)
     if which is None:
@@ -68,7 +68,7 @@ def changed(record: Record, event: WorkerRegistered) -> str:
     return f"the dataset has changed since the run was interrupted: {_samples(which)} hold other content now"
 
 
-def other_code(record: Record, event: WorkerRegistered) -> str:
+def other_code(record: LogState, event: WorkerRegistered) -> str:
     """Name a file of the newcomer's script that is not what the others run; empty if there is none."""
     for place, (name, digest) in enumerate(event.terms.code.items()):
         known = [(w.node, w.code[name]) for w in record.workers.values() if name in w.code]

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from reknit.config.discovery import match
 from reknit.events import ListedHost
 from reknit.services.membership.ring.topology import natural
-from reknit.services.membership.state.view import Node, Record
+from reknit.services.membership.state.view import LogState, Node
 
 
 def place(nodes: Mapping[str, Node], hosts: Sequence[ListedHost]) -> dict[str, Node]:
@@ -27,7 +27,7 @@ def _on(node: Node, host: ListedHost | None) -> Node:
     return dataclasses.replace(node, on=host, listed_as=listed_as)
 
 
-def unlisted(record: Record) -> tuple[Node, ...]:
+def unlisted(record: LogState) -> tuple[Node, ...]:
     """Nodes that must leave: they take part and are on no host of the list."""
     if not record.hosts:
         return ()
@@ -41,7 +41,7 @@ def unlisted(record: Record) -> tuple[Node, ...]:
     return tuple(n for n in off if n.listed_as and n.listed_as not in names)
 
 
-def room(record: Record) -> dict[str, int | None]:
+def room(record: LogState) -> dict[str, int | None]:
     """Node that stays -> workers that it may have as the list says; None: the list does not say.
 
     Nodes on one host share its number evenly.

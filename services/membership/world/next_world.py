@@ -18,7 +18,7 @@ from reknit.services.membership.detection.failure_detector import Verdict
 from reknit.services.membership.ring import network_partition, topology
 from reknit.services.membership.ring.ring_order import first_order, order_to_learn, order_without, route_round
 from reknit.services.membership.state.record_updates import links_with_this_break
-from reknit.services.membership.state.view import Record, View, Worker
+from reknit.services.membership.state.view import LogState, View, Worker
 
 from . import words
 from .candidates import at_the_door, is_suspect, joiners, joins_due, learning, outside, welcome
@@ -110,7 +110,7 @@ def _next(view: View, verdict: Verdict, now: float) -> WorldChanged | None:
     return _world(view, verdict, members, clauses, evidence=evidence, apart=tuple(sorted(apart)))
 
 
-def _apart(record: Record) -> frozenset[str]:
+def _apart(record: LogState) -> frozenset[str]:
     """Members that are put out because no ring with them can be linked; nobody, if the others could not go on."""
     linkage = record.linkage.after(record.members, record.breaks)
     stay = network_partition.kept(record.members, linkage, record.relinks, record.workers, record.apart)
@@ -119,7 +119,7 @@ def _apart(record: Record) -> frozenset[str]:
     return frozenset(m.worker for m in record.members) - {m.worker for m in stay}
 
 
-def _rerouted(record: Record, members: tuple[Member, ...]) -> tuple[tuple[Member, ...], str]:
+def _rerouted(record: LogState, members: tuple[Member, ...]) -> tuple[tuple[Member, ...], str]:
     """Order the ring round what cannot be linked, else to find out more, else round what broke repeatedly."""
     linkage, counts = record.linkage.after(record.members, record.breaks), links_with_this_break(record)
     inside = {m.worker for m in members}
@@ -232,7 +232,7 @@ def _first_generation(previous: WorldChanged | None, generation: int) -> int:
     return previous.first_generation
 
 
-def is_planned(record: Record, verdict: Verdict, status: str) -> bool:
+def is_planned(record: LogState, verdict: Verdict, status: str) -> bool:
     """Return whether the next membership change is graceful: every link of the current ring still works.
 
     Workers then finish the current step and switch at a step boundary. Any other change breaks the links immediately.
@@ -245,7 +245,7 @@ def is_planned(record: Record, verdict: Verdict, status: str) -> bool:
     return len(done) < len(record.members) and all(_by_its_own_word(record, m.worker, m.incarnation) for m in done)
 
 
-def _by_its_own_word(record: Record, worker: str, incarnation: int) -> bool:
+def _by_its_own_word(record: LogState, worker: str, incarnation: int) -> bool:
     """True if it left after it had handed its slots over; one that was ended before has taken its links along."""
     ending = record.endings[worker, incarnation]
     return ending.evidence.source == "leave" and ending.evidence.observer == worker

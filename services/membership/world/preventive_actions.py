@@ -13,7 +13,7 @@ import dataclasses
 from reknit.config.scaling_goal import parse
 from reknit.events import Alert, DrainAsked, JobScaled
 from reknit.services.membership.state.record_updates import put
-from reknit.services.membership.state.view import Record
+from reknit.services.membership.state.view import LogState
 
 from .quorum_and_size import nodes_of
 
@@ -21,7 +21,7 @@ REST = 5.0  # seconds between one thing that was done and the next
 PATIENCE = 300.0  # seconds that a worker's successor may take to come; then the next thing may be done
 
 
-def note(record: Record, alert: Alert) -> Record:
+def note(record: LogState, alert: Alert) -> LogState:
     """Take in that something is foreseen, or over."""
     known = {incident: a for incident, a in record.foreseen.items() if incident != alert.incident}
     if alert.state == "raised" and alert.remedy:
@@ -29,7 +29,7 @@ def note(record: Record, alert: Alert) -> Record:
     return record if known == record.foreseen else dataclasses.replace(record, foreseen=known)
 
 
-def done(record: Record, event: DrainAsked | JobScaled) -> Record:
+def done(record: LogState, event: DrainAsked | JobScaled) -> LogState:
     """Take in that something was done about it."""
     if not event.alert:
         return record
@@ -37,7 +37,7 @@ def done(record: Record, event: DrainAsked | JobScaled) -> Record:
     return dataclasses.replace(record, foreseen=known, helped_at=record.clock)
 
 
-def replaced(record: Record, worker: str) -> Record:
+def replaced(record: LogState, worker: str) -> LogState:
     """Take in that another one shall take a worker's place."""
     known = record.workers.get(worker)
     if known is None or known.life in record.endings:
@@ -45,7 +45,7 @@ def replaced(record: Record, worker: str) -> Record:
     return dataclasses.replace(record, replacing=put(record.replacing, worker, known.incarnation))
 
 
-def due(record: Record, now: float) -> DrainAsked | JobScaled | None:
+def due(record: LogState, now: float) -> DrainAsked | JobScaled | None:
     """Return what is to be done now about what is foreseen; `now` by the broker's clock."""
     if record.spec is None or record.mode != "ring" or not record.foreseen:
         return None
@@ -56,7 +56,7 @@ def due(record: Record, now: float) -> DrainAsked | JobScaled | None:
     return next((event for event in found if event is not None), None)
 
 
-def _done_by(record: Record, alert: Alert) -> DrainAsked | JobScaled | None:
+def _done_by(record: LogState, alert: Alert) -> DrainAsked | JobScaled | None:
     """Return what the alert's remedy comes to, None if it cannot be done now, or shall not."""
     assert record.spec is not None
     target, reason, incident = alert.target, alert.reason, alert.incident
@@ -70,13 +70,13 @@ def _done_by(record: Record, alert: Alert) -> DrainAsked | JobScaled | None:
     return None
 
 
-def _may_have(record: Record, workers: str) -> bool:
+def _may_have(record: LogState, workers: str) -> bool:
     """True if the job can have so many workers, and none is on its way."""
     slots, least = record.terms.slots if record.terms else 0, record.spec.min_nodes if record.spec else 1
     return workers.isdecimal() and least <= int(workers) <= slots and not _on_their_way(record, "")
 
 
-def _is_calm(record: Record) -> bool:
+def _is_calm(record: LogState) -> bool:
     """True if a ring is at work and all its members stay."""
     world = record.world
     if world is None or world.status != "running" or record.stop is not None or record.completed() or record.breaks:
@@ -84,11 +84,11 @@ def _is_calm(record: Record) -> bool:
     return not any(record.ending(m) is not None or record.is_leaving(m) for m in record.members)
 
 
-def _is_member(record: Record, worker: str) -> bool:
+def _is_member(record: LogState, worker: str) -> bool:
     return any(m.worker == worker for m in record.members)
 
 
-def _can_go(record: Record, node: str) -> bool:
+def _can_go(record: LogState, node: str) -> bool:
     """True if the node is there, and enough others are without it and without anybody who is yet to come."""
     known = record.nodes.get(node)
     if known is None or known.left or known.draining or record.spec is None or _on_their_way(record, node):
@@ -96,6 +96,6 @@ def _can_go(record: Record, node: str) -> bool:
     return len(nodes_of(record.members) - {node}) >= record.spec.min_nodes
 
 
-def _on_their_way(record: Record, but: str) -> bool:
+def _on_their_way(record: LogState, but: str) -> bool:
     """True if workers of other nodes than this one are not in the world yet."""
     return any(node != but and life not in record.lives for life, node in record.living.items())

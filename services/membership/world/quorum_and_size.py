@@ -13,7 +13,7 @@ from reknit.events import JobSubmitted, Member
 from reknit.services.membership.ring import topology
 from reknit.services.membership.ring.ring_order import first_order, next_order
 from reknit.services.membership.ring.topology import natural
-from reknit.services.membership.state.view import Record, Sight, Worker
+from reknit.services.membership.state.view import LocalObservations, LogState, Worker
 
 from . import host_list_check
 
@@ -23,18 +23,18 @@ def nodes_of(members: Collection[Member] | Collection[Worker]) -> frozenset[str]
     return frozenset(m.node for m in members)
 
 
-def enough(record: Record, members: Collection[Member] | Collection[Worker]) -> bool:
+def enough(record: LogState, members: Collection[Member] | Collection[Worker]) -> bool:
     """True if the minimum of nodes is there with at least one worker each."""
     return record.spec is not None and len(members) > 0 and len(nodes_of(members)) >= record.spec.min_nodes
 
 
-def booting(record: Record) -> bool:
+def booting(record: LogState) -> bool:
     """True if the processes that were started would be enough once they have registered."""
     coming = record.living.keys() - {w.life for w in record.workers.values()}
     return record.spec is not None and bool(coming) and len(set(record.living.values())) >= record.spec.min_nodes
 
 
-def is_complete(record: Record, workers: Collection[Worker]) -> bool:
+def is_complete(record: LogState, workers: Collection[Worker]) -> bool:
     """True if all workers that are expected have registered: nobody is waited for."""
     spec = record.spec
     if spec is None or not workers:
@@ -47,7 +47,7 @@ def is_complete(record: Record, workers: Collection[Worker]) -> bool:
     return len(workers) + len(refused) >= record.most_active + spec.spares
 
 
-def may_begin(record: Record, sight: Sight, workers: Collection[Worker], now: float) -> bool:
+def may_begin(record: LogState, sight: LocalObservations, workers: Collection[Worker], now: float) -> bool:
     """True if a ring may begin with these workers now."""
     if not enough(record, workers) or record.spec is None:
         return False
@@ -55,7 +55,7 @@ def may_begin(record: Record, sight: Sight, workers: Collection[Worker], now: fl
     return is_complete(record, workers) or (since is not None and now - since >= record.spec.last_call)
 
 
-def members_without(record: Record, gone: Collection[str], *, joiners: Sequence[Worker]) -> tuple[Member, ...]:
+def members_without(record: LogState, gone: Collection[str], *, joiners: Sequence[Worker]) -> tuple[Member, ...]:
     """Members of the next world in ring order."""
     stay = [m for m in record.members if m.worker not in gone]
     if not stay:
@@ -64,7 +64,7 @@ def members_without(record: Record, gone: Collection[str], *, joiners: Sequence[
     return next_order(record.members, gone, joiners, record.most_active, current, topology=topology.of(record))
 
 
-def status_of(record: Record, members: Collection[Member]) -> tuple[Literal["running", "paused"], str]:
+def status_of(record: LogState, members: Collection[Member]) -> tuple[Literal["running", "paused"], str]:
     """Status of a world of these members, and what is awaited if it is paused."""
     spec = record.spec
     if spec is None or enough(record, members) or (record.completed() and members) or saves_first(record, members):
@@ -72,7 +72,7 @@ def status_of(record: Record, members: Collection[Member]) -> tuple[Literal["run
     return "paused", awaiting(spec, members)
 
 
-def saves_first(record: Record, members: Collection[Member]) -> bool:
+def saves_first(record: LogState, members: Collection[Member]) -> bool:
     """True if one of them leaves and has steps that no checkpoint has: the ring runs on until one has them.
 
     The results are the same bits with however many nodes; the minimum only says with how few training is worth while.
@@ -91,7 +91,7 @@ def awaiting(spec: JobSubmitted, members: Collection[Member]) -> str:
     return f"{missing} more node{'s' if missing > 1 else ''} with a worker (at least {spec.min_nodes}; {there})"
 
 
-def targets(record: Record) -> dict[str, int]:
+def targets(record: LogState) -> dict[str, int]:
     """Node -> workers its agent shall keep; empty if neither a scaling nor a list of hosts says so.
 
     A job that was scaled is spread evenly over its nodes, within the room that a list of hosts gives them; else each

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 
 from reknit.events import JobFinished, Member
 from reknit.services.membership.detection.signs_of_life import node_is_gone
-from reknit.services.membership.state.view import Failure, Record, Sight
+from reknit.services.membership.state.view import Failure, LocalObservations, LogState
 
 RETRIES = 3  # restarts after failures of the same kind without progress
 NEAR = 10  # committed steps within which failures at one step count as the same poison
@@ -34,7 +34,7 @@ _FOLLOW_UPS = frozenset(
 )
 
 
-def outcome(record: Record, sight: Sight, alive: Collection[Member], now: float) -> JobFinished | None:
+def outcome(record: LogState, sight: LocalObservations, alive: Collection[Member], now: float) -> JobFinished | None:
     """Return how the run ends, None while it goes on."""
     if not record.open:
         return None
@@ -51,7 +51,7 @@ def outcome(record: Record, sight: Sight, alive: Collection[Member], now: float)
     return None
 
 
-def failure_of(record: Record, alive: Collection[Member]) -> JobFinished | None:
+def failure_of(record: LogState, alive: Collection[Member]) -> JobFinished | None:
     """Return the failed end of a run whose failures are beyond mending, else None."""
     if not record.failures or record.completed():
         return None
@@ -69,7 +69,7 @@ def failure_of(record: Record, alive: Collection[Member]) -> JobFinished | None:
     return None
 
 
-def _before_the_first_step(record: Record) -> tuple[Sequence[Failure], str]:
+def _before_the_first_step(record: LogState) -> tuple[Sequence[Failure], str]:
     if record.began:
         return (), ""
     burst = [f for f in record.failures if f.cause == "exception" or (not f.registered and f.cause == "exit")]
@@ -78,7 +78,7 @@ def _before_the_first_step(record: Record) -> tuple[Sequence[Failure], str]:
     return burst, "no step was committed before, so it is not tried again"
 
 
-def _refused(record: Record) -> tuple[Sequence[Failure], str]:
+def _refused(record: LogState) -> tuple[Sequence[Failure], str]:
     """What can't be trained as it is written is refused again by every worker; the first of them may only be odd."""
     last = record.failures[-1]
     if not last.usage_error or any(record.ending(member) is None for member in record.members):
@@ -86,7 +86,7 @@ def _refused(record: Record) -> tuple[Sequence[Failure], str]:
     return [f for f in record.failures if f.text == last.text], "it would be refused again"
 
 
-def _again_and_again(record: Record) -> tuple[Sequence[Failure], str]:
+def _again_and_again(record: LogState) -> tuple[Sequence[Failure], str]:
     last = record.failures[-1]
     if record.began or last.cause == "external":
         return (), ""
@@ -97,7 +97,7 @@ def _again_and_again(record: Record) -> tuple[Sequence[Failure], str]:
     return burst, f"the same after each of {RETRIES} restarts{when}"
 
 
-def _poison(record: Record) -> tuple[Sequence[Failure], str]:
+def _poison(record: LogState) -> tuple[Sequence[Failure], str]:
     last = record.failures[-1]
     burst = [
         f
@@ -115,7 +115,7 @@ def _by_itself(failure: Failure) -> bool:
     return failure.cause in ("exception", "exit")
 
 
-def _disagreement(record: Record) -> tuple[Sequence[Failure], str]:
+def _disagreement(record: LogState) -> tuple[Sequence[Failure], str]:
     """Workers hold different weights, nobody can tell which are right, and it is so again after each restart."""
     last = record.failures[-1]
     burst = [
@@ -132,7 +132,7 @@ def _disagreement(record: Record) -> tuple[Sequence[Failure], str]:
     )
 
 
-def _budget(record: Record) -> tuple[Sequence[Failure], str]:
+def _budget(record: LogState) -> tuple[Sequence[Failure], str]:
     if record.spec is None or record.restarts <= record.spec.max_restarts:
         return (), ""
     return _latest(
@@ -140,12 +140,12 @@ def _budget(record: Record) -> tuple[Sequence[Failure], str]:
     ), f"restart budget spent: {record.restarts} unexpected exits, {record.spec.max_restarts} allowed"
 
 
-def _latest(record: Record) -> Sequence[Failure]:
+def _latest(record: LogState) -> Sequence[Failure]:
     """Failures since the last step was committed."""
     return [f for f in record.failures if f.committed == record.failures[-1].committed]
 
 
-def _given_up(record: Record) -> tuple[Sequence[Failure], str]:
+def _given_up(record: LogState) -> tuple[Sequence[Failure], str]:
     """Every agent has left, and not one of them because its workers were asked to leave."""
     left = bool(record.nodes) and all(node.left and not node.lost for node in record.nodes.values())
     endings = [record.ending(started) for started in record.started.values()]
@@ -154,7 +154,7 @@ def _given_up(record: Record) -> tuple[Sequence[Failure], str]:
     return _latest(record), "no node can go on"
 
 
-def _completed(record: Record) -> JobFinished:
+def _completed(record: LogState) -> JobFinished:
     done = [e for e in record.endings.values() if e.complete]
     hashes = sorted({e.state_hash for e in done if e.state_hash})
     step = max(e.step for e in done)
@@ -163,18 +163,18 @@ def _completed(record: Record) -> JobFinished:
     return _finished(record, "completed", reason, state_hash=hashes[0] if hashes else "")
 
 
-def _overdue(record: Record, sight: Sight, now: float) -> bool:
+def _overdue(record: LogState, sight: LocalObservations, now: float) -> bool:
     """True if the run was to be stopped at once and that was a while ago."""
     at_once = record.stop is not None and record.stop.at_once
     return at_once and sight.stop_since is not None and now - sight.stop_since > AT_ONCE
 
 
-def _all_ended(record: Record, sight: Sight, now: float) -> bool:
+def _all_ended(record: LogState, sight: LocalObservations, now: float) -> bool:
     """True if no process that was started is known to live; a node that is gone has none."""
     return all(node_is_gone(sight, node, now) for node in record.living.values())
 
 
-def _never_joined(record: Record) -> bool:
+def _never_joined(record: LogState) -> bool:
     """True if the script ended well everywhere without ever taking part: not every script has a step loop."""
     if record.spec is None or record.workers or not record.nodes:
         return False
@@ -184,7 +184,7 @@ def _never_joined(record: Record) -> bool:
     return len(record.nodes) >= record.spec.min_nodes and len(well) == len(endings) >= max(expected, 1)
 
 
-def _finished(record: Record, how: str, reason: str, *, root_worker: str = "", state_hash: str = "") -> JobFinished:
+def _finished(record: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = "") -> JobFinished:
     return JobFinished(
         run=record.run,
         outcome=how,  # type: ignore[arg-type]

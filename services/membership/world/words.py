@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from reknit.events import Evidence, Member
 from reknit.services.membership.detection.failure_detector import Verdict
 from reknit.services.membership.state.damping import Kept
-from reknit.services.membership.state.view import Record, Worker
+from reknit.services.membership.state.view import LogState, Worker
 from reknit.status.describe_worker_counts import headcount
 
 _LISTED = 4
@@ -38,7 +38,7 @@ def why_dead(evidence: Sequence[Evidence]) -> str:
     return ", ".join(dict.fromkeys(said + (ring if len(ring) < 2 else ["its ring neighbours lost it"])))
 
 
-def why_gone(record: Record, verdict: Verdict) -> list[str]:
+def why_gone(record: LogState, verdict: Verdict) -> list[str]:
     """One clause for those of the world who died, one for those who left or finished."""
     clauses = _why_died(record, verdict)
     done = {m.worker: record.ending(m) for m in record.members if m.worker in verdict.done}
@@ -48,7 +48,7 @@ def why_gone(record: Record, verdict: Verdict) -> list[str]:
     return clauses + ([f"{names(finished)} finished"] if finished else [])
 
 
-def _why_died(record: Record, verdict: Verdict) -> list[str]:
+def _why_died(record: LogState, verdict: Verdict) -> list[str]:
     """Each death with what is known about it; many at once are told together, by the evidence that settled it."""
     dead = [m.worker for m in record.members if m.worker in verdict.dead]
     if len(dead) < _LISTED:
@@ -107,7 +107,7 @@ def why_promoted(before: Sequence[Member], members: Sequence[Member]) -> list[st
     return [f"{names(promoted)} {take} over from the spares"] if promoted else []
 
 
-def why_relinked(record: Record) -> str:
+def why_relinked(record: LogState) -> str:
     """Say which link broke and who reported it."""
     told = next((b for b in record.breaks if b.diverged), None)
     if told is not None:

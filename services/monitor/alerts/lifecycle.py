@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from msgspec import structs
 
 from reknit.events import Alert
-from reknit.service_runner.reducer_types import Out, not_on_the_way
+from reknit.service_runner.reducer_types import Publication, not_on_the_way
 from reknit.status.status import Key, Status
 
 from .finding import Finding
@@ -26,7 +26,7 @@ _TOLD = ("alert", "subject", "severity", "reason", "suggestion", "remedy", "targ
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Book:
+class PendingAlerts:
     """What waits."""
 
     # found, not raised yet -> monotonic seconds since when.
@@ -47,8 +47,8 @@ def alert_id(job: str, alert: Alert) -> str:
 
 
 def weigh(
-    book: Book, status: Status, findings: Collection[Finding], judged: Collection[str], now: float
-) -> tuple[Book, tuple[Out, ...]]:
+    book: PendingAlerts, status: Status, findings: Collection[Finding], judged: Collection[str], now: float
+) -> tuple[PendingAlerts, tuple[Publication, ...]]:
     """Compare what is true with what is raised, as the log says: the new book, and what is to be published.
 
     `judged`: names of the alerts whose rules could tell; of others nothing is raised or cleared.
@@ -73,7 +73,7 @@ def weigh(
     new, asked = not_on_the_way(out, book.asked, now)
     for alert in (ask.event for ask in new if isinstance(ask.event, Alert) and ask.event.state == "raised"):
         raisings[alert.alert, alert.subject] = (*raisings.get((alert.alert, alert.subject), ()), now)
-    return Book(rising, falling, releases, raisings, asked), new
+    return PendingAlerts(rising, falling, releases, raisings, asked), new
 
 
 def damping(raisings: tuple[float, ...]) -> float:
@@ -87,5 +87,5 @@ def _recent(raisings: Mapping[Key, tuple[float, ...]], now: float) -> dict[Key, 
     return {key: times for key, times in recent.items() if times}
 
 
-def _out(job: str, alert: Alert) -> Out:
-    return Out(alert, alert_id(job, alert))
+def _out(job: str, alert: Alert) -> Publication:
+    return Publication(alert, alert_id(job, alert))

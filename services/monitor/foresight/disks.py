@@ -27,7 +27,7 @@ def filling(view: View, _now: float) -> Iterable[Finding]:
         others = {w.node for w in view.status.members} - found.keys()
         cure = remedy.drain(view, node, by_hand)
         if not others:
-            cure = remedy.Cure(suggestion=by_hand, remedy="", target="")
+            cure = remedy.Remediation(suggestion=by_hand, remedy="", target="")
         yield Finding("disk-filling", node, "warning", reason, **cure, hold=HOLD, release=RELEASE)
 
 

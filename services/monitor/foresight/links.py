@@ -30,7 +30,7 @@ def errors(view: View, now: float) -> Iterable[Finding]:
         return
     # with a single partner either may be at fault
     at_fault = len(others) > 1 and count > max((n for _, n in rest), default=0)
-    cure = remedy.drain(view, worst, look) if at_fault else remedy.Cure(suggestion=look, remedy="", target="")
+    cure = remedy.drain(view, worst, look) if at_fault else remedy.Remediation(suggestion=look, remedy="", target="")
     yield Finding("link-errors", worst, "warning", reason, **cure, release=RELEASE)
 
 

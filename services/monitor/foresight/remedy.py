@@ -11,7 +11,7 @@ from reknit.services.monitor.alerts.finding import Remedy
 from reknit.services.monitor.view import View
 
 
-class Cure(TypedDict):
+class Remediation(TypedDict):
     """Fields of a finding."""
 
     suggestion: str
@@ -19,22 +19,22 @@ class Cure(TypedDict):
     target: str
 
 
-def replace(view: View, worker: str, else_: str = "") -> Cure:
+def replace(view: View, worker: str, else_: str = "") -> Remediation:
     """Another process takes the worker's place; `else_`: what to do by hand, where only that is asked for."""
     mode = mode_of(view)
     if mode == "observe":
-        return Cure(suggestion=else_, remedy="", target="")
+        return Remediation(suggestion=else_, remedy="", target="")
     said = "another worker takes its place before that" if mode == "act" else f"reknit drain {worker} --replace"
-    return Cure(suggestion=said, remedy="replace", target=worker)
+    return Remediation(suggestion=said, remedy="replace", target=worker)
 
 
-def drain(view: View, node: str, else_: str = "") -> Cure:
+def drain(view: View, node: str, else_: str = "") -> Remediation:
     """The node's workers leave it, if the job can do without them."""
     mode = mode_of(view)
     if mode == "observe" or not can_spare(view, node):
-        return Cure(suggestion=else_, remedy="", target="")
+        return Remediation(suggestion=else_, remedy="", target="")
     said = f"{node} leaves the job before that" if mode == "act" else f"reknit drain {node}"
-    return Cure(suggestion=said, remedy="drain", target=node)
+    return Remediation(suggestion=said, remedy="drain", target=node)
 
 
 def mode_of(view: View) -> str:

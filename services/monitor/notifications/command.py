@@ -9,7 +9,7 @@ from reknit.services.monitor import user_command
 
 from .formats import headline, text
 from .notice import Notice
-from .sender import NotTold
+from .sender import DeliveryError
 
 TIMEOUT = 30.0
 
@@ -26,6 +26,6 @@ def running(command: str) -> Callable[[Sequence[Notice]], Awaitable[None]]:
         try:
             await user_command.run(words, patience=TIMEOUT, told=lines)
         except OSError as error:
-            raise NotTold(str(error)) from error
+            raise DeliveryError(str(error)) from error
 
     return tell

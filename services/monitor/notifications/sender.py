@@ -18,7 +18,7 @@ _LAST = 2.0  # seconds that what waits gets at the end
 _log = log.get("notifications")
 
 
-class NotTold(Exception):
+class DeliveryError(Exception):
     """This try has failed; another one may do."""
 
 
@@ -27,7 +27,7 @@ class Sender:
 
     Args:
         to: who it is, for the log and the figures.
-        tell: tells notices of one job, all at once; raises `NotTold`.
+        tell: tells notices of one job, all at once; raises `DeliveryError`.
         wait: seconds from a notice on in which those that come too are told with it; None: each is told alone.
         severities: of the alerts that are told.
         renewed: what is still raised is to be told again and again.
@@ -88,11 +88,11 @@ class Sender:
 
     async def _try(self, notices: Sequence[Notice]) -> None:
         try:
-            async for attempt in stamina.retry_context(on=NotTold, attempts=5, timeout=60.0, wait_max=10.0):
+            async for attempt in stamina.retry_context(on=DeliveryError, attempts=5, timeout=60.0, wait_max=10.0):
                 with attempt:
                     await self._tell(notices)
             self.sent += len(notices)
-        except NotTold as error:
+        except DeliveryError as error:
             self._drop(len(notices), str(error))
 
     def _drop(self, count: int, reason: str) -> None:

@@ -10,7 +10,7 @@ from http.client import HTTPException
 
 from .formats import Format
 from .notice import Notice
-from .sender import NotTold
+from .sender import DeliveryError
 
 TIMEOUT = 5.0
 
@@ -23,7 +23,7 @@ def posting(url: str, format_: Format) -> Callable[[Sequence[Notice]], Awaitable
         try:
             await asyncio.to_thread(_post, url, notices[0].id, body)
         except (OSError, HTTPException, ValueError) as error:  # ValueError: an address that cannot be one
-            raise NotTold(str(error)) from error
+            raise DeliveryError(str(error)) from error
 
     return tell
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.events import WorkerPulse
+from reknit.events import WorkerHeartbeat
 from reknit.run.hangs import find_hang
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
@@ -61,7 +61,7 @@ def waited_for(view: View, now: float) -> Iterable[Finding] | None:
     ]
 
 
-def _slow_evaluations(pulses: Iterable[WorkerPulse], limit: float) -> Iterable[Finding]:
+def _slow_evaluations(pulses: Iterable[WorkerHeartbeat], limit: float) -> Iterable[Finding]:
     """Find workers that are stuck in one micro-batch of an evaluation, although no other worker waits for them."""
     for pulse in pulses:
         if pulse.phase == "evaluate" and pulse.in_phase > limit:

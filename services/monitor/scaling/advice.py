@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from reknit.config.scaling_goal import Goal, parse
 from reknit.events import NodesAsked
 from reknit.runtime.wording import counted
-from reknit.service_runner.reducer_types import Out
+from reknit.service_runner.reducer_types import Publication
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.providers.provider import Wanted
 from reknit.services.monitor.rules.rule import Rule
@@ -112,7 +112,7 @@ def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
     return max(nodes, view.status.spec.min_nodes if view.status.spec else 1)
 
 
-def nodes_due(view: View, now: float) -> tuple[Out, ...]:
+def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     """Ask the provider for as many nodes as the workers need that the job was scaled to; once, whoever asks."""
     goal, scaling, spec = goal_of(view), view.scalings, view.status.spec
     if goal is None or not goal.act or not view.provides or not scaling.wanted or spec is None:
@@ -132,7 +132,9 @@ def nodes_due(view: View, now: float) -> tuple[Out, ...]:
     have = f"{there} {'is' if there == 1 else 'are'} there"
     reason = f"{counted(scaling.wanted, 'worker')} need {counted(nodes, 'node')}, and {have}"
     event = NodesAsked(run=view.status.run, nodes=nodes, reason=reason, decided_by=view.me)
-    return (Out(event, f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.me}", expect_last=scaling.asked_seq),)
+    return (
+        Publication(event, f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.me}", expect_last=scaling.asked_seq),
+    )
 
 
 def asked_of_us(view: View, event: object) -> tuple[Wanted, ...]:

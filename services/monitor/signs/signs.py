@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Mapping
 
-from reknit.events import DrainAsked, Event, NodePulse, WorkerPulse, WorldChanged
+from reknit.events import DrainAsked, Event, NodeHeartbeat, WorkerHeartbeat, WorldChanged
 from reknit.status.status import Status
 
 from .trend import Trend
@@ -36,9 +36,9 @@ class Signs:
     breaks: tuple[Broken, ...] = ()
     replaced: frozenset[str] = frozenset()  # nodes on which a worker was replaced as it got slower
 
-    def hear(self, pulse: WorkerPulse | NodePulse, now: float) -> Signs:
+    def hear(self, pulse: WorkerHeartbeat | NodeHeartbeat, now: float) -> Signs:
         """Take in one heartbeat; what a worker takes before it trains is no growth."""
-        if isinstance(pulse, NodePulse):
+        if isinstance(pulse, NodeHeartbeat):
             known = self.disks.get(pulse.node, Trend())
             trend = known.add(now, -pulse.disk_free) if pulse.disk_free > 0 else known
             return self if trend is known else dataclasses.replace(self, disks={**self.disks, pulse.node: trend})

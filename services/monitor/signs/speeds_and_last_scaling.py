@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from reknit.events import Event, JobScaled, NodesAsked, WorkerPulse
+from reknit.events import Event, JobScaled, NodesAsked, WorkerHeartbeat
 from reknit.status.status import Status
 
 from .step_time_by_workers import Speed
@@ -37,7 +37,7 @@ class Scalings:
                 return dataclasses.replace(self, asked=event, asked_at=at, asked_seq=max(seq, self.asked_seq))
         return self
 
-    def measured(self, pulses: Sequence[WorkerPulse], slots: int, now: float) -> Scalings:
+    def measured(self, pulses: Sequence[WorkerHeartbeat], slots: int, now: float) -> Scalings:
         """Take in what the workers of a steady ring tell."""
         speed = self.speed.measured(pulses, slots, now)
         return self if speed is self.speed else dataclasses.replace(self, speed=speed)

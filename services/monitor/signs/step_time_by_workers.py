@@ -12,7 +12,7 @@ import dataclasses
 import statistics
 from collections.abc import Mapping, Sequence
 
-from reknit.events import WorkerPulse
+from reknit.events import WorkerHeartbeat
 
 INERTIA = 0.9  # share of what was known that a new measurement leaves
 FORGOTTEN = 6 * 3600.0  # seconds after which a measurement says nothing any more
@@ -27,7 +27,7 @@ class Speed:
     # workers -> seconds of a step beyond its slots, and when that was measured last (monotonic seconds).
     rests: Mapping[int, tuple[float, float]] = dataclasses.field(default_factory=dict)
 
-    def measured(self, pulses: Sequence[WorkerPulse], slots: int, now: float) -> Speed:
+    def measured(self, pulses: Sequence[WorkerHeartbeat], slots: int, now: float) -> Speed:
         """Take in what the workers of a steady ring tell."""
         active = [p for p in pulses if p.slots > 0 and p.compute_seconds > 0 and p.step_seconds > 0]
         if not active or slots <= 0:

@@ -19,22 +19,22 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AREAS, AnyPulse, Event, NodePulse, Pulse, WorkerPulse, WorldChanged
+from reknit.events import AREAS, AnyPulse, Event, NodeHeartbeat, Pulse, WorkerHeartbeat, WorldChanged
 from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
 
 from .connection import Connection, RequestError
 from .envelope import Received, opened, sealed
-from .event_log import Journal, State
+from .event_log import EventLog, State
 from .follow import Follow, subjects
 from .jetstream import Stored
 from .key_login import KeyLogin
 from .lost_log import FILLER
 from .nats_micro import Micro
 from .outbox import Outbox
-from .request_reply import Answers, ask_once, request
-from .server_advisories import News
+from .request_reply import RequestServer, ask_once, request
+from .server_advisories import ServerAdvisories
 
 __all__ = ["Bus", "Received"]
 
@@ -49,11 +49,11 @@ class Bus:
         self.unreadable: Counter[str] = Counter()  # messages that did not decode, by subject; each is skipped
         self._connection = connection
         self.endpoint = endpoint
-        self._journal = Journal(connection, replicas=endpoint.replicas)
+        self._journal = EventLog(connection, replicas=endpoint.replicas)
         self._outbox = Outbox(self._journal)
         self._follows: set[Follow] = set()
-        self._news = News(connection)
-        self._answers = Answers(connection)
+        self._news = ServerAdvisories(connection)
+        self._answers = RequestServer(connection)
         self.micro = Micro(connection, self._answers)  # answers to `$SRV.PING` and the like
         self._checking: asyncio.Task[None] | None = None
         self._state: State | None = None
@@ -391,7 +391,9 @@ class Bus:
 
 
 def _member(pulse: Pulse) -> str:
-    return pulse.worker if isinstance(pulse, WorkerPulse) else pulse.node if isinstance(pulse, NodePulse) else ""
+    return (
+        pulse.worker if isinstance(pulse, WorkerHeartbeat) else pulse.node if isinstance(pulse, NodeHeartbeat) else ""
+    )
 
 
 def _job(job: str) -> str:

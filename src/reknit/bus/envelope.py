@@ -13,7 +13,7 @@ from reknit.runtime.errors import UsageError
 
 from .event_log import MSG_ID
 from .jetstream import Stored, seconds_of
-from .outbox import Letter
+from .outbox import OutboxMessage
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Received:
     stored: float = 0.0
 
 
-def sealed(job: str, event: Event, *, source: str, id: str | None, trace: str) -> Letter:  # noqa: A002
+def sealed(job: str, event: Event, *, source: str, id: str | None, trace: str) -> OutboxMessage:  # noqa: A002
     """Return an event as it is sent."""
     subject = subject_of(valid_name(job, "job"), event)
     name = id or uuid.uuid4().hex
@@ -52,7 +52,7 @@ def sealed(job: str, event: Event, *, source: str, id: str | None, trace: str) -
         headers["content-encoding"] = "deflate"
     if trace:
         headers["traceparent"] = trace
-    return Letter(subject, body, headers)
+    return OutboxMessage(subject, body, headers)
 
 
 def opened(stored: Stored) -> Received:

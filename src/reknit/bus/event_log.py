@@ -1,6 +1,6 @@
 """The JetStream stream that stores every event: made if missing, appended to, read back.
 
-Used like this: `journal = Journal(connection)`, `await journal.ensure()`, then `append`, `replay`, `last`.
+Used like this: `journal = EventLog(connection)`, `await journal.ensure()`, then `append`, `replay`, `last`.
 
 What was measured of nats-server 2.15 and shapes this file: a compare-and-set append that is sent again after its
 acknowledgement was lost is refused as stale *before* its message id is recognised; ids are remembered for two minutes
@@ -66,7 +66,7 @@ class State:
     mark: str = ""  # another value means that events are missing which it had
 
 
-class Journal:
+class EventLog:
     """The stream, through one connection; with 0 `replicas` each event is on `REPLICAS` brokers where it can be."""
 
     def __init__(

@@ -29,7 +29,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import ReknitError, Unauthorized
 
 from .connection import Connection, Listener, RequestError
-from .event_log import Journal
+from .event_log import EventLog
 from .jetstream import Stored, live
 from .lost_log import COPY_OF, FEW, FILLER
 
@@ -53,7 +53,7 @@ class Follow:
     """One follower of the log; made by `Bus.follow`."""
 
     def __init__(
-        self, connection: Connection, journal: Journal, filters: Sequence[str], sink: Callable[[Stored], None]
+        self, connection: Connection, journal: EventLog, filters: Sequence[str], sink: Callable[[Stored], None]
     ) -> None:
         self.last = 0  # sequence of the newest event given to the callback (or skipped as not readable)
         self.readings = 0  # how often the journal was read

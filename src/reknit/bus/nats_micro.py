@@ -25,7 +25,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import ReknitError
 
 from .connection import Connection
-from .request_reply import Answers, Served, wants_answer
+from .request_reply import RequestServer, Served, wants_answer
 
 _SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")
 _log = log.get("registry")
@@ -34,7 +34,7 @@ _log = log.get("registry")
 class Micro:
     """Announces this process as a service, and asks which others answer."""
 
-    def __init__(self, connection: Connection, answers: Answers) -> None:
+    def __init__(self, connection: Connection, answers: RequestServer) -> None:
         self._connection = connection
         self._answers = answers
 

@@ -10,7 +10,7 @@ from reknit.runtime import log
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
 from .connection import Forbidden
-from .event_log import Journal
+from .event_log import EventLog
 
 CAPACITY = 100_000
 _PAUSE = 1.0
@@ -19,7 +19,7 @@ _log = log.get("outbox")
 
 
 @dataclass(frozen=True, slots=True)
-class Letter:
+class OutboxMessage:
     """One event on its way."""
 
     subject: str
@@ -30,11 +30,11 @@ class Letter:
 class Outbox:
     """Stores letters one after another, each exactly once."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: EventLog) -> None:
         # letters that will never be stored: too many wait (`full`), or the broker says no (`forbidden`, `refused`)
         self.dropped: Counter[str] = Counter()
         self._journal = journal
-        self._letters: deque[Letter] = deque()
+        self._letters: deque[OutboxMessage] = deque()
         self._some = asyncio.Event()
         self._none = asyncio.Event()
         self._none.set()
@@ -43,7 +43,7 @@ class Outbox:
     def __len__(self) -> int:
         return len(self._letters)
 
-    def put(self, letter: Letter) -> None:
+    def put(self, letter: OutboxMessage) -> None:
         """Put one in; if the outbox is full it is dropped, counted and logged."""
         if len(self._letters) >= CAPACITY:
             self._drop(letter, "full", f"{CAPACITY} wait already")
@@ -90,7 +90,7 @@ class Outbox:
                 self._drop(letter, "refused", str(error))
             self._letters.popleft()
 
-    def _drop(self, letter: Letter, cause: str, reason: str) -> None:
+    def _drop(self, letter: OutboxMessage, cause: str, reason: str) -> None:
         self.dropped[cause] += 1
         count = self.dropped[cause]
         if count == 1 or count % 1000 == 0:

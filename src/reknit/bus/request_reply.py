@@ -35,7 +35,7 @@ class Served:
     seconds: float = 0.0  # that all answers took
 
 
-class Answers:
+class RequestServer:
     """Serves questions, each in a task of its own."""
 
     def __init__(self, connection: Connection) -> None:

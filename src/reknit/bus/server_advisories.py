@@ -27,7 +27,7 @@ _ELECTED = f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"
 _log = log.get("bus")
 
 
-class News:
+class ServerAdvisories:
     """Listens for one bus."""
 
     def __init__(self, connection: Connection) -> None:

@@ -28,7 +28,7 @@ from .checkpoint import (
     TrainerSaveProgress,
 )
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
-from .heartbeats import NodePulse, Stall, WorkerPulse
+from .heartbeats import NodeHeartbeat, Stall, WorkerHeartbeat
 from .job import (
     ChaosAsked,
     DrainAsked,
@@ -88,7 +88,7 @@ from .worker import (
 )
 from .world import TargetsSet, WorkerRefused, WorldChanged
 
-AnyPulse: TypeAlias = WorkerPulse | NodePulse
+AnyPulse: TypeAlias = WorkerHeartbeat | NodeHeartbeat
 
 STABLE_EVENTS: tuple[type[Event], ...] = (
     JobSubmitted,

@@ -31,7 +31,7 @@ class Stall(Part, frozen=True):
     stack: str = ""  # Python stack of the main thread.
 
 
-class WorkerPulse(Pulse, frozen=True, tag="worker"):
+class WorkerHeartbeat(Pulse, frozen=True, tag="worker"):
     """A worker's heartbeat, 4 Hz (less in large worlds: `one_in`), from its bus thread."""
 
     worker: str
@@ -58,7 +58,7 @@ class WorkerPulse(Pulse, frozen=True, tag="worker"):
     stall: Stall | None = None
 
 
-class NodePulse(Pulse, frozen=True, tag="node"):
+class NodeHeartbeat(Pulse, frozen=True, tag="node"):
     """An agent's heartbeat, 4 Hz."""
 
     node: str
@@ -77,4 +77,4 @@ class NodePulse(Pulse, frozen=True, tag="node"):
     copied: int = -1  # steps in the newest copy of the state that its memory holds, -1: none
     copied_bytes: int = 0  # memory that such copies take
     bandwidth: dict[str, float] = {}  # node -> bytes a second from it, as measured before a ring began
-    ranks: tuple[WorkerPulse, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.
+    ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.

@@ -32,7 +32,7 @@ from .members.view import View
 from .packets.message import Ack, Ask, Nack, Packet, Ping
 from .packets.outgoing import Outgoing
 from .preset import Preset
-from .rumour_handling import Hearsay
+from .rumour_handling import UpdateHandler
 from .syncing import Syncing
 
 _HOUSEKEEPING: Final = 1.0
@@ -84,7 +84,7 @@ class Gossip:
         self._began = now
         self._due = now
         self._outgoing = Outgoing(me, self.view, preset, self._chance)
-        self._hearsay = Hearsay(
+        self._hearsay = UpdateHandler(
             self._outgoing,
             now,
             settled=roster is not None,
@@ -97,7 +97,7 @@ class Gossip:
         self._syncing.meet(seeds)
 
     def report(self) -> dict[str, Any]:
-        """Return what a heartbeat tells of it, the fields of `NodePulse`; round trips in milliseconds."""
+        """Return what a heartbeat tells of it, the fields of `NodeHeartbeat`; round trips in milliseconds."""
         seen = self.observing
         rtt = {name: round(1e3 * took, 3) for name, took in self.rtt.items()}
         return {"silent": tuple(sorted(seen.silent)), "sick": seen.sick, "view": self.view.digest, "rtt": rtt}

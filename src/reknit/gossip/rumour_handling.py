@@ -16,7 +16,7 @@ from .members.rumour import Rumour, State, said
 from .packets.outgoing import Outgoing
 
 
-class Hearsay:
+class UpdateHandler:
     """The rumours of one node."""
 
     def __init__(

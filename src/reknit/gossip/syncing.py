@@ -13,7 +13,7 @@ from .members.roster_and_observer_rings import PARTS
 from .members.rumour import Rumour
 from .packets.message import Ping, Sync
 from .packets.outgoing import Outgoing
-from .rumour_handling import Hearsay
+from .rumour_handling import UpdateHandler
 
 AT_ONCE: Final = 64  # packets sent in answer to one comparison at most: what a socket's buffer takes
 
@@ -46,7 +46,7 @@ def batches(held: Iterable[Rumour], room: int, chance: random.Random) -> Iterato
 class Syncing:
     """One node's comparisons with others, and its knocks where a half that was cut off may be."""
 
-    def __init__(self, outgoing: Outgoing, hearsay: Hearsay) -> None:
+    def __init__(self, outgoing: Outgoing, hearsay: UpdateHandler) -> None:
         self._outgoing = outgoing
         self._view = outgoing.view
         self._hearsay = hearsay

@@ -31,7 +31,7 @@ from . import find_or_start_broker
 from .broker.broker_files import Credentials
 from .broker.nats_server import Broker
 from .job_reader import who_answers
-from .process_supervisor import Keeper, module
+from .process_supervisor import ProcessSupervisor, module
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 STANDBY = "membership-standby"
@@ -58,11 +58,17 @@ class _Service:
     answered: bool = False
 
 
-class Plane:
+class ControlPlane:
     """Broker and services, kept for as long as the launcher lives."""
 
     def __init__(
-        self, folder: ControlFolder | None, logs: ControlFolder, keeper: Keeper, say: Say, *, standby: bool = False
+        self,
+        folder: ControlFolder | None,
+        logs: ControlFolder,
+        keeper: ProcessSupervisor,
+        say: Say,
+        *,
+        standby: bool = False,
     ) -> None:
         self.folder = folder  # whose store the broker uses, None: a broker elsewhere, given by address
         self.ours = False  # True while this process keeps the broker

@@ -23,7 +23,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.prctl import mortal
 
 from . import output
-from .job_reader import Look, looking
+from .job_reader import JobReader, looking
 
 READY = 1800.0  # seconds to read the log of some months
 SOON = 3.0  # seconds after which it is said that it takes its time
@@ -60,7 +60,7 @@ async def _find(settings: Settings, place: Path) -> subprocess.Popen[bytes] | No
         return process
 
 
-async def _of_monitor(look: Look) -> tuple[str, str] | None:
+async def _of_monitor(look: JobReader) -> tuple[str, str] | None:
     """Address and token file of a monitor that knows the job, and whose page can be reached from here."""
     if not look.live:
         return None
@@ -81,7 +81,7 @@ def _answers(url: str) -> None:
         answer.read()
 
 
-def _serve(look: Look, place: Path) -> subprocess.Popen[bytes]:
+def _serve(look: JobReader, place: Path) -> subprocess.Popen[bytes]:
     env = {
         child_process_env.ENDPOINT: child_process_env.to_env(look.endpoint),
         "REKNIT_HOME": str(look.folder.home),
@@ -112,7 +112,7 @@ async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
     raise ControlPlaneUnreachable("the page's process did not get ready")
 
 
-def _say(address: str, token_file: str, look: Look) -> None:
+def _say(address: str, token_file: str, look: JobReader) -> None:
     url = f"{address}/?{urlencode({'job': look.job})}"
     if look.endpoint.key:  # links are passed on, and stay in a browser's history
         shown = Path(token_file).read_text().strip() if output.at_terminal(sys.stderr) else f"it is in {token_file}"

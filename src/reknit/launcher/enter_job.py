@@ -18,7 +18,7 @@ from reknit.checkpoint.newest import candidates, run_of_listed
 from reknit.config.home import JobFolder
 from reknit.events import JobFinished, JobScaled, JobSubmitted
 from reknit.run import lifecycle, resume
-from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.run.resume import RunRecord
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, UsageError
 from reknit.runtime.wording import counted
@@ -49,7 +49,7 @@ class Entry:
 async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.ExitStack, screen: Screen) -> Entry:
     """Begin or join the job; the node's name is held by `claims` from now on."""
     began, said = time.monotonic(), False
-    comer = Comer(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
+    comer = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
     while True:
         life = await _life_on_the_log(bus, order.job, screen)
         attended = not life.open or life.mode == "ring" or await _is_attended(bus, order, life)
@@ -99,7 +99,7 @@ async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.Ex
 
 
 async def _decide(
-    order: Order, life: lifecycle.RunLife, comer: Comer, alive: set[str], *, attended: bool
+    order: Order, life: lifecycle.RunLife, comer: JoiningNode, alive: set[str], *, attended: bool
 ) -> Begin | Join | Late:
     """Decide like ``lifecycle.come``, but replace an interrupted run if a later run was started on another machine."""
     same_directory = life.spec is not None and life.spec.checkpoint_dir == order.spec.checkpoint_dir

@@ -15,7 +15,7 @@ from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobFolder
 from reknit.config.settings import Settings
-from reknit.events import AnyPulse, JobFinished, JobSubmitted, WorkerPulse
+from reknit.events import AnyPulse, JobFinished, JobSubmitted, WorkerHeartbeat
 from reknit.events.subjects import valid_name
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.wording import did_you_mean
@@ -29,7 +29,7 @@ ANSWER = 0.4  # seconds that a node's launcher gets to say that it is there
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Look:
+class JobReader:
     """One job within reach."""
 
     bus: Bus
@@ -57,7 +57,7 @@ class Look:
 
 
 def _member(pulse: AnyPulse) -> str:
-    return f"worker/{pulse.worker}" if isinstance(pulse, WorkerPulse) else f"node/{pulse.node}"
+    return f"worker/{pulse.worker}" if isinstance(pulse, WorkerHeartbeat) else f"node/{pulse.node}"
 
 
 LIVES = "_run"  # verb that any of a job's launchers answers with the id of its run while that goes on
@@ -88,7 +88,7 @@ async def who_answers(bus: Bus, asked: Mapping[str, tuple[str, str]], within: fl
 
 
 @contextlib.asynccontextmanager
-async def looking(settings: Settings) -> AsyncIterator[Look]:
+async def looking(settings: Settings) -> AsyncIterator[JobReader]:
     """Reach the job that is meant: the one named, else the most recent one (said on stderr)."""
     home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
     folder = None if control.nats or _of_others(home, name) else folder_here(home, name)
@@ -96,7 +96,7 @@ async def looking(settings: Settings) -> AsyncIterator[Look]:
         with find_or_start_broker.reading(home, folder) as (found, live):
             endpoint = found.acting_as("", folder.name)
             async with _connected(endpoint) as bus:
-                yield Look(bus, folder.name, folder, live, endpoint)
+                yield JobReader(bus, folder.name, folder, live, endpoint)
         return
     known = find_or_start_broker.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
     if known is None:
@@ -108,10 +108,10 @@ async def looking(settings: Settings) -> AsyncIterator[Look]:
     known = known.acting_as("", name and valid_name(name, "job"))
     async with _connected(known) as bus:
         job = await _on_broker(bus, name, known.job)
-        yield Look(bus, job, home.job(job), True, known)
+        yield JobReader(bus, job, home.job(job), True, known)
 
 
-def look_at(settings: Settings, what: Callable[[Look], Awaitable[T]]) -> T:
+def look_at(settings: Settings, what: Callable[[JobReader], Awaitable[T]]) -> T:
     """Reach the job that is meant, as `looking` does, and return what is found there."""
 
     async def whole() -> T:
@@ -127,7 +127,7 @@ def folder_of(settings: Settings) -> JobFolder:
     With `nats` the broker says which job is meant, unless it is named and known here and no flag says otherwise.
     """
 
-    async def folder(look: Look) -> JobFolder:
+    async def folder(look: JobReader) -> JobFolder:
         return look.folder
 
     if asks_broker(settings):

@@ -13,12 +13,12 @@ from reknit.status.fold import hear, see
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
-from .job_reader import Look, looking
+from .job_reader import JobReader, looking
 
 _LISTEN = 0.6
 
 
-async def status_of(look: Look) -> tuple[Status, bool]:
+async def status_of(look: JobReader) -> tuple[Status, bool]:
     """Fold a job's log and heartbeats; True if a launcher of it is there."""
     found = Status(look.job)
     for received in await look.log():
@@ -41,7 +41,7 @@ def told_of(found: Status, *, live: bool) -> dict[str, Any]:
 
 
 @contextlib.asynccontextmanager
-async def acting(settings: Settings, *, must_live: bool = True) -> AsyncIterator[tuple[Look, Status, bool]]:
+async def acting(settings: Settings, *, must_live: bool = True) -> AsyncIterator[tuple[JobReader, Status, bool]]:
     """Reach a job whose run is not over, to say something to its log; who has to do it hears it there.
 
     Gives the job, its state, and whether somebody runs it, which must be by default.

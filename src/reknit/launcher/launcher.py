@@ -33,7 +33,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, RunFaile
 from reknit.runtime.telemetry import environment
 
 from . import output, process_supervisor, rendezvous, torchrun_flags
-from .control_plane import Plane
+from .control_plane import ControlPlane
 from .enter_job import enter
 from .find_script import find
 from .host_list_reporter import HostReader
@@ -116,8 +116,8 @@ class Launch:
         self._screen = screen
         self._node = order.node
         self._spec = order.spec
-        self._keeper = process_supervisor.Keeper(self._noticed, self._said_by_agent)
-        self._plane = Plane(plane_at.folder, folder, self._keeper, self._say, standby=plane_at.standby)
+        self._keeper = process_supervisor.ProcessSupervisor(self._noticed, self._said_by_agent)
+        self._plane = ControlPlane(plane_at.folder, folder, self._keeper, self._say, standby=plane_at.standby)
         hosts = order.hosts
         self._hosts = HostReader(hosts, every=order.here.discover_every, say=self._say) if hosts is not None else None
         self._bus: Bus | None = None

@@ -25,7 +25,7 @@ from reknit.runtime.errors import ReknitError
 from reknit.status.fold import hear, see
 from reknit.status.status import GONE, Saving, Status
 
-from .control_plane import Plane
+from .control_plane import ControlPlane
 from .outcome import Failures
 from .output import Screen
 from .progress import MODE_LINES, Awaited, line_of, live_line, mark, missing, underway
@@ -38,7 +38,7 @@ _HEARS_ALL = 64  # workers of a job at most, up to which each launcher hears all
 class Observer:
     """What is known of a job, and when it was shown last."""
 
-    def __init__(self, job: str, screen: Screen, plane: Plane) -> None:
+    def __init__(self, job: str, screen: Screen, plane: ControlPlane) -> None:
         self.status = Status(job)
         self.failures = Failures()
         self.farewell: AgentLeft | None = None  # of this node's agent

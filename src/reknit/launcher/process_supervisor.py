@@ -1,7 +1,7 @@
 """Processes that are kept alive: started, watched, started again with a growing pause, and all ended in the end.
 
-Used like this: `keeper = Keeper(told)`, `await keeper.keep(Program(...))`, `await keeper.stop(grace)`; in an emergency
-`keeper.kill()`. Every child is a session of its own (Ctrl-C of the terminal reaches only us) and is killed by the
+`ProcessSupervisor.keep` starts and supervises a program, `stop` ends all programs gracefully, and `kill` ends them
+immediately. Every child is a session of its own (Ctrl-C of the terminal reaches only us) and is killed by the
 kernel when we die, however we die. `told` hears of every start and end.
 """
 
@@ -127,7 +127,7 @@ def stand_over(signalled: Callable[[int], None]) -> None:
     adopt_orphans()
 
 
-class Keeper:
+class ProcessSupervisor:
     """Keeps programs alive until it is stopped."""
 
     def __init__(self, told: Told, lines: Lines | None = None, backoff: Backoff | None = None) -> None:

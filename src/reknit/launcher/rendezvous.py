@@ -31,7 +31,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized, UsageEr
 from . import output
 from .broker.broker_files import Credentials
 from .broker.nats_server import PortInUseError
-from .control_plane import Plane
+from .control_plane import ControlPlane
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
 from .torchrun_flags import Rendezvous, name_from
 
@@ -99,7 +99,7 @@ def credentials_of(secret: str, job: str) -> Credentials:
     )
 
 
-async def connect(meeting: Meeting, plane: Plane, source: str) -> Bus:
+async def connect(meeting: Meeting, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if that falls to this node, and connect to it."""
     at, credentials = meeting.rendezvous, credentials_of(meeting.secret, meeting.job)
     endpoint = Endpoint(
@@ -123,7 +123,7 @@ async def connect(meeting: Meeting, plane: Plane, source: str) -> Bus:
         ) from None
 
 
-async def _start_broker(meeting: Meeting, plane: Plane) -> None:
+async def _start_broker(meeting: Meeting, plane: ControlPlane) -> None:
     """Start the broker, or return once another launcher on this host has started it for the same job."""
     at, deadline = meeting.rendezvous, time.monotonic() + _LOCAL_TIMEOUT
     try:

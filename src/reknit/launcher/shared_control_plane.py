@@ -20,7 +20,7 @@ from reknit.runtime.non_utf8_text import from_json, to_json
 from reknit.runtime.telemetry import environment
 
 from . import find_or_start_broker, output, process_supervisor
-from .control_plane import PAGE_FILE, SERVICES, STANDBY, Plane, page_of
+from .control_plane import PAGE_FILE, SERVICES, STANDBY, ControlPlane, page_of
 from .local_addresses import check_host
 
 READY = 30.0  # seconds until all services must answer
@@ -106,8 +106,8 @@ class _Supervisor:
     def __init__(self, folder: ControlFolder, host: str, wanted: ControlSettings) -> None:
         self._folder = folder
         self._host, self._port = host, wanted.port
-        self._keeper = process_supervisor.Keeper(self._noticed)
-        self._plane = Plane(
+        self._keeper = process_supervisor.ProcessSupervisor(self._noticed)
+        self._plane = ControlPlane(
             folder, folder, self._keeper, lambda text, _warning: output.note(text), standby=wanted.standby
         )
         self._code = 0

@@ -18,7 +18,7 @@ from array import array
 from collections.abc import Iterable
 
 from reknit.events import CheckpointRestored, JobFinished, OrderDrawn, Range, StepsCommitted
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 
 @functools.lru_cache(maxsize=8)  # those of a world's records are all the same
@@ -52,7 +52,7 @@ def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str:
     return f"slots {slots}..{at - 1} do not exist, a step has {slots}" if at > slots else ""
 
 
-def record_fault(record: StepsCommitted, course: Course | None) -> str:
+def record_fault(record: StepsCommitted, course: SampleSchedule | None) -> str:
     """Return what is wrong with one record by itself, in words; empty if nothing is."""
     if record.first < 0 or record.last < record.first:
         return f"steps {record.first}..{record.last} are no range of steps"
@@ -125,7 +125,7 @@ class Line:
 
     def __init__(self, run: str, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
         self.run = run
-        self.course: Course | None = None
+        self.course: SampleSchedule | None = None
         self.finished: JobFinished | None = None
         self.spans: list[Span] = []
         self.missed: set[tuple[int, int]] = set()

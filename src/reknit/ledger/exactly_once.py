@@ -35,7 +35,7 @@ from reknit.events import (
 )
 from reknit.runtime.errors import UsageError
 from reknit.sampling.permutation import permute
-from reknit.sampling.sample_order import Course, course_of
+from reknit.sampling.sample_order import SampleSchedule, course_of
 
 from .committed_steps import Line, Span
 from .report import EpochProof, Proof
@@ -137,7 +137,7 @@ def _counted(event: CheckpointRestored) -> int:
     return event.step if event.counted < 0 else event.counted
 
 
-def _goes_on(course: Course | None, earlier: Course | None, event: CheckpointRestored) -> bool:
+def _goes_on(course: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored) -> bool:
     """True if both runs have used the same samples where one is taken up by the other.
 
     More or fewer epochs, or other batches, are no other order.
@@ -225,7 +225,7 @@ def prove(line: Line | None, most_counted: int = MOST_COUNTED) -> Proof:
 _CLAIMS = {"draws": "every draw", "stream": "every micro-batch of each lane of the stream"}
 
 
-def _claim(course: Course | None, epochs: tuple[EpochProof, ...], line: Line) -> str:
+def _claim(course: SampleSchedule | None, epochs: tuple[EpochProof, ...], line: Line) -> str:
     """Say what is in exactly one committed step, as far as the log can tell."""
     if course is not None and course.order == "drawn":
         if any(epoch.how != "drawn" for epoch in epochs):
@@ -269,7 +269,7 @@ def _by_epoch(spans: Sequence[Span], size: int) -> Iterator[tuple[int, list[tupl
         yield epoch, [(first, end) for _, first, end in found]
 
 
-def _epochs(course: Course, spans: Sequence[Span], most_counted: int) -> tuple[EpochProof, ...]:
+def _epochs(course: SampleSchedule, spans: Sequence[Span], most_counted: int) -> tuple[EpochProof, ...]:
     size, proofs, budget = course.steps_an_epoch, [], most_counted
     for epoch, pieces in _by_epoch(spans, size):
         steps = sum(end - first for first, end in pieces)
@@ -283,7 +283,7 @@ def _epochs(course: Course, spans: Sequence[Span], most_counted: int) -> tuple[E
     return tuple(proofs)
 
 
-def _drawn_epochs(line: Line, course: Course) -> tuple[EpochProof, ...]:
+def _drawn_epochs(line: Line, course: SampleSchedule) -> tuple[EpochProof, ...]:
     """What a sampler drew cannot be drawn here: the workers have told how many samples it gave, and how many others."""
     size, proofs = course.steps_an_epoch, []
     for epoch, pieces in _by_epoch(line.spans, size):
@@ -296,7 +296,7 @@ def _drawn_epochs(line: Line, course: Course) -> tuple[EpochProof, ...]:
     return tuple(proofs)
 
 
-def _once(course: Course, epoch: int) -> bool:
+def _once(course: SampleSchedule, epoch: int) -> bool:
     """Generate all N ids of an epoch, as the workers do: N ids that fill [0, N) have no repetition."""
     if course.order != "shuffled":
         return True
@@ -310,7 +310,7 @@ def _once(course: Course, epoch: int) -> bool:
     return int(met.sum()) == course.taken
 
 
-def _ended(line: Line, course: Course) -> tuple[list[str], str]:
+def _ended(line: Line, course: SampleSchedule) -> tuple[list[str], str]:
     """Return problems of a run that claims to be complete, and what is missing otherwise."""
     count = line.end
     if count >= course.steps:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from reknit.runtime.errors import UsageError
 from reknit.sampling import permutation
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 from .committed_steps import Line
 
@@ -50,7 +50,7 @@ def uses(line: Line, sample: int) -> Iterator[Use]:
         yield _use(line, epoch, place)
 
 
-def known_order(line: Line) -> Course:
+def known_order(line: Line) -> SampleSchedule:
     """Return the run's course if its order of samples can be computed; else a UsageError says why not."""
     course = line.course
     if course is None:

@@ -151,7 +151,7 @@ def life_of(log: Iterable[Logged]) -> RunLife:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Comer:
+class JoiningNode:
     """A node that was told to run the job."""
 
     spec: JobSubmitted  # the submission that it would make
@@ -191,7 +191,7 @@ class Late:
 
 
 def come(
-    job: str, life: RunLife, comer: Comer, alive: Collection[str], *, attended: bool = True
+    job: str, life: RunLife, comer: JoiningNode, alive: Collection[str], *, attended: bool = True
 ) -> Begin | Join | Late:
     """Decide what a node does that was told to run a job.
 
@@ -259,7 +259,7 @@ def _another(job: str, life: RunLife, mine: JobSubmitted, alive: Collection[str]
     )
 
 
-def _name(job: str, comer: Comer, alive: Collection[str]) -> str:
+def _name(job: str, comer: JoiningNode, alive: Collection[str]) -> str:
     """The name under which the node takes part."""
     node = comer.node
     if node in alive:

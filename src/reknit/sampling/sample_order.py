@@ -29,7 +29,7 @@ UNBOUNDED_EPOCHS = 1_000_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Course:
+class SampleSchedule:
     """The whole course of a run over its data."""
 
     samples: int  # dataset length N, at least 1
@@ -54,7 +54,9 @@ class Course:
             )
 
     @classmethod
-    def of_stream(cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None) -> Course:
+    def of_stream(
+        cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None
+    ) -> SampleSchedule:
         """The course over a stream: of so many steps, or until it has ended so many times."""
         if steps is not None and steps < 1:
             raise UsageError(f"steps is {steps}, must be at least 1", hint="check steps")
@@ -94,7 +96,7 @@ class Course:
         whole = self.steps_an_epoch * self.epochs
         return min(whole, self.most) if self.most else whole
 
-    def of_steps(self, steps: int) -> Course:
+    def of_steps(self, steps: int) -> SampleSchedule:
         """The same over so many steps, and as many epochs as that takes."""
         if steps < 1:
             raise UsageError(f"steps is {steps}, must be at least 1", hint="check steps")
@@ -104,7 +106,7 @@ class Course:
         """Epoch of a step."""
         return step // self.steps_an_epoch
 
-    def after(self, earlier: Course, step: int) -> int:
+    def after(self, earlier: SampleSchedule, step: int) -> int:
         """Return the step of this course that begins where `step` steps of an earlier one have ended.
 
         The order of samples depends on their number and the seed alone: a place in it can be counted in other batches.
@@ -210,12 +212,12 @@ class Course:
         return permutation.shuffled(first, end, self.samples, self.seed, self.epoch_of(step))
 
 
-def course_of(terms: Terms) -> Course:
+def course_of(terms: Terms) -> SampleSchedule:
     """Return the course that a worker's terms describe; a UsageError if a number in them is below 1."""
-    return Course(**{field.name: getattr(terms, field.name) for field in dataclasses.fields(Course)})
+    return SampleSchedule(**{field.name: getattr(terms, field.name) for field in dataclasses.fields(SampleSchedule)})
 
 
-def known_course(terms: Terms | None) -> Course | None:
+def known_course(terms: Terms | None) -> SampleSchedule | None:
     """The same; None if there are no terms, or none that can train, which membership says."""
     try:
         return course_of(terms) if terms is not None else None

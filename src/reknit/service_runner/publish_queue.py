@@ -10,7 +10,7 @@ from reknit.events import kind_of
 from reknit.runtime import log, telemetry
 from reknit.runtime.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
 
-from .reducer_types import Opening, Out
+from .reducer_types import Publication, TraceStart
 
 _DEADLINE = 5.0
 
@@ -22,7 +22,7 @@ class Publications:
         self._bus = bus
         self._span = span
         self._log = log.get("service")
-        self._queue: asyncio.Queue[tuple[str, Out, str, str, float]] = asyncio.Queue()
+        self._queue: asyncio.Queue[tuple[str, Publication, str, str, float]] = asyncio.Queue()
         self.under_way: set[tuple[str, str, str]] = set()  # job, kind and id of what is neither published nor given up
 
     @property
@@ -30,7 +30,7 @@ class Publications:
         """How many have not begun yet."""
         return self._queue.qsize()
 
-    def ask(self, job: str, out: Out, trace: str, reason: str) -> bool:
+    def ask(self, job: str, out: Publication, trace: str, reason: str) -> bool:
         """Publish it, after all that was asked for before; False if the same is under way already.
 
         `trace` is that of what it follows from, "": of nothing, or it opens one of its own. `reason`: why, for the
@@ -70,7 +70,7 @@ class Publications:
         """Wait until nothing is under way."""
         await self._queue.join()
 
-    async def _publish(self, job: str, out: Out, trace: str, reason: str, deadline: float) -> None:
+    async def _publish(self, job: str, out: Publication, trace: str, reason: str, deadline: float) -> None:
         began = time.time_ns()
         root = None if trace or out.opens is None else _root(job, out.opens, began)
         parent = root.trace if root else trace
@@ -88,7 +88,7 @@ class Publications:
         telemetry.add(parent, self._span, began, time.time_ns(), error=out.error, attributes=about)
 
 
-def _root(job: str, opening: Opening, now: int) -> telemetry.Root:
+def _root(job: str, opening: TraceStart, now: int) -> telemetry.Root:
     # a clock that is ahead of ours must not put the cause behind what follows from it
     at = min(int(opening.since * 1e9) or now, now)
     return telemetry.Root(opening.name, at=at, error=opening.error, attributes={"job": job})

@@ -25,7 +25,7 @@ class Disconnected:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class ReducerInput:
     """One input of a reducer."""
 
     job: str  # whose
@@ -45,7 +45,7 @@ class Told:
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class TraceStart:
     """A trace that begins with a publication, if that is stored."""
 
     name: str  # of its root, e.g. `worker.died`.
@@ -54,7 +54,7 @@ class Opening:
 
 
 @dataclass(frozen=True, slots=True)
-class Out:
+class Publication:
     """A publication asked for."""
 
     event: Event  # what to say
@@ -62,7 +62,9 @@ class Out:
     # store only if this is the newest sequence of events of this kind in the job (0: none yet).
     expect_last: int | None = None
     trace: str = ""  # traceparent of what it follows from; "": of the input
-    opens: Opening | None = None  # the trace that it begins where `trace` names none; then the input's does not count
+    opens: TraceStart | None = (
+        None  # the trace that it begins where `trace` names none; then the input's does not count
+    )
     error: str = ""  # what went wrong, if it tells of that: marks its span
     # seconds for which it is worth saying: what was seen at this moment may be taken back. None: any time.
     within: float | None = None
@@ -72,8 +74,8 @@ ASK_AGAIN = 2.0  # seconds after which a publication that did not come back from
 
 
 def not_on_the_way(
-    outs: Iterable[Out], asked: Mapping[str, float], now: float
-) -> tuple[tuple[Out, ...], dict[str, float]]:
+    outs: Iterable[Publication], asked: Mapping[str, float], now: float
+) -> tuple[tuple[Publication, ...], dict[str, float]]:
     """Return what has to be asked for, as it was not within `ASK_AGAIN`; and id -> when, of all that was by now."""
     on_the_way = {id_: at for id_, at in asked.items() if now - at < ASK_AGAIN}
     new = tuple(out for out in outs if out.id not in on_the_way)
@@ -85,7 +87,7 @@ class Decision(Generic[S]):
     """What a reducer makes of one input."""
 
     state: S  # the state from now on
-    out: tuple[Out, ...] = ()  # publications asked for
+    out: tuple[Publication, ...] = ()  # publications asked for
     reason: str = ""  # why, in words, for the service's own log
     # actions asked for, the service's own (frozen, hashable) dataclasses; done one after another, by `act`.
     do: tuple[Any, ...] = ()

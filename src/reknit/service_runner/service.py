@@ -7,8 +7,8 @@ follows from them comes when they come back from the log. So reading the log fro
 service that was killed between hearing and publishing decides again at its next live input (a tick at the latest), and
 two of a kind do no harm: equal ids are stored once, and the world log is compare-and-set.
 
-While the log is read at the start (`Told.live` is False) everything asked for is dropped: it was done already, or the
-first tick asks for it again. What is asked for again while it is still under way is not done twice.
+During the replay at startup (`ReducerInput.live` is False), the reducer's outputs are discarded: they were published
+earlier, or the first tick produces them again. An output that is repeated while it is in progress is published once.
 """
 
 from __future__ import annotations
@@ -38,9 +38,20 @@ from reknit.runtime.errors import ReknitError
 from reknit.runtime.wording import counted
 
 from .publish_queue import Publications
-from .reducer_types import Decision, Disconnected, Out, Tick, Told
+from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
 
-__all__ = ["PING", "Decision", "Disconnected", "Out", "Runner", "Service", "Tick", "Told", "run_process", "run_service"]
+__all__ = [
+    "PING",
+    "Decision",
+    "Disconnected",
+    "Publication",
+    "ReducerInput",
+    "Runner",
+    "Service",
+    "Tick",
+    "run_process",
+    "run_service",
+]
 
 PING = "ping"
 INSTANCE = "REKNIT_INSTANCE"
@@ -79,7 +90,7 @@ class Service(Generic[S]):
     about: str  # what it does, for people who ask the broker which services there are
     initial: Callable[[str], S]  # makes the state of a job that was not heard of before
     # the reducer; if it raises, that is logged with the job, the state stays, and the next input comes
-    decide: Callable[[S, Told], Decision[S]]
+    decide: Callable[[S, ReducerInput], Decision[S]]
     tick: float = 0.125  # seconds between ticks; every other one comes with the heartbeats
     pulses: bool = False  # hear heartbeats
     disconnects: bool = False  # hear ends of connections, where the broker tells them
@@ -132,9 +143,9 @@ def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
         sys.exit(error.exit_code)
 
 
-def told_of(received: Received, now: float, *, live: bool) -> Told:
+def told_of(received: Received, now: float, *, live: bool) -> ReducerInput:
     """Return an event of the log as reducers are told it."""
-    return Told(
+    return ReducerInput(
         job=received.job,
         event=received.event,
         now=now,
@@ -228,10 +239,10 @@ class Runner(Generic[S]):
         for job in list(self._jobs):
             self._tell(self._now(job, Disconnected(client_id, name)))
 
-    def _now(self, job: str, what: AnyPulse | Tick | Disconnected) -> Told:
+    def _now(self, job: str, what: AnyPulse | Tick | Disconnected) -> ReducerInput:
         """An input that is not on the log."""
         now = time.monotonic()
-        return Told(job, what, now, at=now + self._bus.ahead)
+        return ReducerInput(job, what, now, at=now + self._bus.ahead)
 
     async def _tick_on(self, seconds: float) -> None:
         while True:
@@ -247,7 +258,7 @@ class Runner(Generic[S]):
             with contextlib.suppress(ReknitError):  # away: measured when it is back
                 await self._bus.measure()
 
-    def _tell(self, told: Told) -> None:
+    def _tell(self, told: ReducerInput) -> None:
         job = self._jobs.get(told.job)
         try:
             if job is None:
@@ -281,7 +292,7 @@ class Runner(Generic[S]):
         if self._live:
             self._tell(self._now(name, Tick()))
 
-    def _count_error(self, told: Told, error: Exception) -> None:
+    def _count_error(self, told: ReducerInput, error: Exception) -> None:
         what = f"{told.job}: {type(error).__name__}: {error}"
         self._failed_at, self._failure = time.monotonic(), what
         self._errors[what] += 1
@@ -298,7 +309,7 @@ class Runner(Generic[S]):
 
     # ----------------------------------------------------------------------------------------------------- outputs
 
-    def _ask(self, told: Told, out: Out, reason: str) -> bool:
+    def _ask(self, told: ReducerInput, out: Publication, reason: str) -> bool:
         return self._publications.ask(told.job, out, out.trace or ("" if out.opens else told.trace), reason)
 
     def _ask_action(self, name: str, job: _Job[S], action: Any) -> bool:

@@ -25,14 +25,14 @@ from reknit.events import (
     JobStopAsked,
     JobSubmitted,
     ModeSelected,
+    NodeHeartbeat,
     NodeHeld,
-    NodePulse,
     NodeReady,
     RingRecovered,
     ShardsPlanned,
     StepsCommitted,
     WorkerFailed,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorldChanged,
 )
 from reknit.leases import job_leases
@@ -109,7 +109,7 @@ def hear_all(status: Status, pulses: Iterable[tuple[AnyPulse, float]]) -> Status
     """Take in heartbeats, each with when it was heard; of a thousand workers that is far cheaper than one by one."""
     nodes, workers = dict(status.nodes), dict(status.workers)
     for pulse, now in _with_ranks(pulses):
-        if isinstance(pulse, NodePulse):
+        if isinstance(pulse, NodeHeartbeat):
             node = nodes.get(pulse.node) or Node(pulse.node)
             nodes[pulse.node] = dataclasses.replace(node, pulse=pulse, heard=now)
             continue
@@ -126,11 +126,11 @@ def _with_ranks(pulses: Iterable[tuple[AnyPulse, float]]) -> Iterator[tuple[AnyP
     """Yield heartbeats, including those of ranks, which are part of their node's heartbeat."""
     for pulse, now in pulses:
         yield pulse, now
-        if isinstance(pulse, NodePulse):
+        if isinstance(pulse, NodeHeartbeat):
             yield from ((rank, now) for rank in pulse.ranks)
 
 
-def _furthest(status: Status, pulse: WorkerPulse, now: float) -> Status:
+def _furthest(status: Status, pulse: WorkerHeartbeat, now: float) -> Status:
     """Take in how far the run is: only who is furthest tells of the newest step."""
     moved = now if pulse.committed > 0 else status.moved
     status = dataclasses.replace(status, ahead=(pulse.generation, pulse.committed), moved=moved)

@@ -21,13 +21,13 @@ from reknit.events import (
     JobSubmitted,
     ListedHost,
     Mode,
+    NodeHeartbeat,
     NodeHeld,
-    NodePulse,
     ShardsPlanned,
     Terms,
     WorkerExited,
     WorkerFailed,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorldChanged,
 )
 from reknit.leases.job_leases import Leases
@@ -57,7 +57,7 @@ class Worker:
     note: str = ""  # why, in words
     stuck: str = ""  # kernel process state in words while the process does not run
     current: bool = False  # it has the run's state
-    pulse: WorkerPulse | None = None
+    pulse: WorkerHeartbeat | None = None
     heard: float | None = None  # monotonic seconds of the newest heartbeat, None: never
     since: float = 0.0  # monotonic seconds since when this incarnation is known
     exit: WorkerExited | None = None
@@ -71,7 +71,7 @@ class Node:
     host: str = ""
     up: bool = True
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    pulse: NodePulse | None = None
+    pulse: NodeHeartbeat | None = None
     heard: float | None = None
     left: str = ""  # why it left, empty while it is there
     left_at: float = 0.0  # wall time at which that was said, 0 while it is there

@@ -19,7 +19,7 @@ from reknit.events import (
     Terms,
     WorkerExited,
     WorkerFailed,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerRefused,
     WorkerRegistered,
     WorkerStarted,
@@ -196,13 +196,13 @@ def test_the_live_line() -> None:
         == "step 0/20  1 worker and 1 spare  generation 4"
     )
     assert live_line(see(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 learning  generation 3"
-    early = WorkerPulse(worker="w1", incarnation=1, generation=3, step=0, committed=0, epoch=0)
+    early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0, epoch=0)
     ten = see(hear(running, early, 1.0), steps(14), 1.0)
     assert live_line(ten) == "step 15/20  epoch 2/2  2 workers  generation 3", "it has yet to restore"
     left = msgspec.structs.replace(world("w1", removed=("w2",)), generation=4)
     gone = see(dataclasses.replace(running, wanted=2), left, 1.0)
     assert live_line(gone).endswith("  1 worker  generation 4  degraded: w2 is missing")
-    pulse = WorkerPulse(
+    pulse = WorkerHeartbeat(
         worker="w1", incarnation=1, generation=3, step=12, committed=12, epoch=1, loss=0.25, rate=1234.5, current=True
     )
     assert live_line(hear(running, pulse, 1.0)) == (
@@ -216,7 +216,7 @@ def test_nothing_is_said_to_run_of_which_nobody_is_heard() -> None:
     assert not underway(before)
     assert live_line(before, moves=False) == "starting; 5 of 20 steps were committed before"
     anew = WorkerStarted(worker="w1", incarnation=2, node="n", pid=7)
-    pulse = WorkerPulse(worker="w1", incarnation=2, generation=0, step=0, committed=0)
+    pulse = WorkerHeartbeat(worker="w1", incarnation=2, generation=0, step=0, committed=0)
     coming = hear(see(before, anew, 1.0), pulse, 1.0)
     assert not underway(coming), "that is the next life of a member"
     assert live_line(coming, moves=False) == "starting: 1 worker, 0 ready; 5 of 20 steps were committed before"

@@ -11,7 +11,16 @@ import pytest
 from reknit.bus import outbox
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
-from reknit.events import Alert, AnyPulse, JobScaled, Member, NodePulse, WorkerPulse, WorkerStarted, WorldChanged
+from reknit.events import (
+    Alert,
+    AnyPulse,
+    JobScaled,
+    Member,
+    NodeHeartbeat,
+    WorkerHeartbeat,
+    WorkerStarted,
+    WorldChanged,
+)
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
@@ -193,14 +202,14 @@ async def test_heartbeats(endpoint: Endpoint) -> None:
         await other.pulses(lambda job, pulse: heard.append((job, pulse)))
         only: list[tuple[str, AnyPulse]] = []
         await other.pulses(lambda job, pulse: only.append((job, pulse)), job="k")
-        worker = WorkerPulse(worker="w1", incarnation=1, generation=2, step=3, committed=3, loss=float("nan"))
-        node = NodePulse(node="n1", workers={"w1": "S"})
+        worker = WorkerHeartbeat(worker="w1", incarnation=1, generation=2, step=3, committed=3, loss=float("nan"))
+        node = NodeHeartbeat(node="n1", workers={"w1": "S"})
         await bus._connection.publish("reknit.j.heartbeat.w1", b"junk")
         await bus.beat("j", worker)
         await bus.beat("k", node)
         await until(lambda: len(heard) == 2 and only, "both")
         assert [job for job, _ in heard] == ["j", "k"]
-        assert isinstance(heard[0][1], WorkerPulse)
+        assert isinstance(heard[0][1], WorkerHeartbeat)
         assert heard[0][1].loss != heard[0][1].loss
         assert heard[1] == ("k", node) == only[0]
         assert other.unreadable == {"reknit.j.heartbeat.w1": 1}

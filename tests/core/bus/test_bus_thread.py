@@ -13,7 +13,7 @@ import pytest
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, to_env
-from reknit.events import NodePulse, WorldChanged
+from reknit.events import NodeHeartbeat, WorldChanged
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from support.buses import Broker, numbered, numbers, wait_until
 
@@ -47,7 +47,7 @@ def test_everything_from_synchronous_code_and_no_thread_left(endpoint: Endpoint)
     assert len(bus.call(lambda b: b.backlog(job="j"))) == 50
     pulses: list[object] = []
     bus.call(lambda b: b.pulses(lambda job, pulse: pulses.append((job, pulse))))
-    pulse = NodePulse(node="n")
+    pulse = NodeHeartbeat(node="n")
     bus.beat("j", pulse)
     wait_until(lambda: pulses == [("j", pulse)], "the heartbeat")
     assert threads() == ["bus"]

@@ -12,7 +12,7 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit.bus.connection import Connection, RequestError
-from reknit.bus.event_log import MSG_ID, Journal
+from reknit.bus.event_log import MSG_ID, EventLog
 from reknit.bus.jetstream import Stored, live
 from reknit.config.child_process_env import Endpoint
 from reknit.events import EvaluationFinished
@@ -30,12 +30,12 @@ def soon(seconds: float = 20.0) -> float:
 @asynccontextmanager
 async def journals(
     endpoint: Endpoint, proxy: Proxy, *, duplicate_window: float = 120.0
-) -> AsyncIterator[tuple[Journal, Journal]]:
+) -> AsyncIterator[tuple[EventLog, EventLog]]:
     """One journal directly, one through a proxy that can lose answers."""
     through = f"nats://127.0.0.1:{proxy.port}"
     direct = await Connection.open(endpoint.url, endpoint.user, endpoint.password, name="direct", timeout=10)
     lossy = await Connection.open(through, endpoint.user, endpoint.password, name="lossy", timeout=10)
-    one, other = (Journal(c, duplicate_window=duplicate_window) for c in (direct, lossy))
+    one, other = (EventLog(c, duplicate_window=duplicate_window) for c in (direct, lossy))
     try:
         await one.ensure(soon())
         await other.ensure(soon())
@@ -45,13 +45,13 @@ async def journals(
         await lossy.close()
 
 
-async def everything(journal: Journal, *filters: str) -> list[Stored]:
+async def everything(journal: EventLog, *filters: str) -> list[Stored]:
     found: list[Stored] = []
     await journal.replay(filters or ["reknit.>"], 1, found.append)
     return found
 
 
-async def stored(journal: Journal) -> None:
+async def stored(journal: EventLog) -> None:
     while await journal.last(WORLD) is None:  # noqa: ASYNC110 - what it waits for happens in another process
         await asyncio.sleep(0.005)
 
@@ -159,7 +159,7 @@ async def test_a_stream_made_by_hand_that_cannot_serve_is_named(broker: Broker) 
         config = {"name": "REKNIT", "subjects": ["reknit.*.world.>"], "storage": "file", "retention": "limits"}
         await connection.request("$JS.API.STREAM.CREATE.REKNIT", json.dumps(config).encode())
         with pytest.raises(ReknitError, match=r"exists, but does not store .*reknit\.\*\.checkpoint\.>"):
-            await Journal(connection).ensure(soon())
+            await EventLog(connection).ensure(soon())
     finally:
         await connection.close()
 

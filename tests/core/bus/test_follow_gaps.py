@@ -12,7 +12,6 @@ from nats.aio.msg import Msg
 
 from reknit.bus import follow as follow_module
 from reknit.bus.connection import Connection, Listener, RequestError
-from reknit.bus.event_log import Journal
 from reknit.bus.follow import Follow
 from reknit.bus.jetstream import Stored
 from support.buses import until
@@ -50,7 +49,7 @@ def fits(filter_: str, subject: str) -> bool:
 
 
 class Town:
-    """Journal and connection of one follower: what is stored, what is sent, and when."""
+    """EventLog and connection of one follower: what is stored, what is sent, and when."""
 
     def __init__(self, clustered: bool = False) -> None:
         self.clustered = clustered
@@ -72,7 +71,7 @@ class Town:
         """As the journal's: what is stored here is never lost."""
 
     async def follow(self, *filters: str) -> Follow:
-        follow = Follow(cast("Connection", self), cast("Journal", self), filters or ["reknit.>"], self.heard.append)
+        follow = Follow(cast("Connection", self), cast("EventLog", self), filters or ["reknit.>"], self.heard.append)
         await follow.start(1)
         return follow
 

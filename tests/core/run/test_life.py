@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
-from reknit.run.lifecycle import Begin, Comer, Join, Late, come, first_difference, identity, life_of
+from reknit.run.lifecycle import Begin, Join, JoiningNode, Late, come, first_difference, identity, life_of
 from reknit.runtime.errors import Unauthorized, UsageError
 
 
@@ -46,7 +46,7 @@ def decision(
     alive: str = "",
     identity: str = "",
 ) -> Begin | Join | Late:
-    comer = Comer(mine or spec("r9"), node, asked, identity)
+    comer = JoiningNode(mine or spec("r9"), node, asked, identity)
     return come("j", life_of(log(*events)), comer, set(alive.split()))
 
 

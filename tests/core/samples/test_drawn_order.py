@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from reknit.runtime.errors import UsageError
 from reknit.sampling.drawn_order import cut, fit, interleave, of_ranks
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 
 def flat(batches: list[list[int]]) -> list[int]:
@@ -39,7 +39,7 @@ def test_what_processes_share_is_there_once_step_by_step(samples: int, ranks: in
     padded = (order + order * padding)[: each * ranks]
     batches = of_ranks(padded, ranks, size, padding=padding)
     assert sorted(flat(batches)) == order
-    course = Course(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
+    course = SampleSchedule(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
     steps = [flat(batches[slice(*course.span(step))]) for step in range(course.steps)]
     torchrun = [
         {padded[i * ranks + rank] for rank in range(ranks) for i in range(begin, min(begin + size, each))}
@@ -73,15 +73,15 @@ def test_an_epoch_fits_the_steps_of_the_first(batches: list[list[int]], count: i
 
 @given(st.integers(1, 40), st.integers(1, 9), st.integers(1, 3))
 def test_a_course_of_drawn_batches(batches: int, slots: int, epochs: int) -> None:
-    course = Course(1, 4, slots, epochs, 0, order="drawn", batches=batches)
+    course = SampleSchedule(1, 4, slots, epochs, 0, order="drawn", batches=batches)
     taken = [n for step in range(course.steps_an_epoch) for n in range(*course.span(step))]
     assert taken == list(range(batches))
     assert all(1 <= course.used(step) <= slots for step in range(course.steps))
 
 
 def test_a_drawn_order_goes_on_only_as_it_was_cut() -> None:
-    course = Course(40, 4, 2, 3, 0, order="drawn", batches=10)
-    other = Course(40, 4, 5, 3, 0, order="drawn", batches=10)
+    course = SampleSchedule(40, 4, 2, 3, 0, order="drawn", batches=10)
+    other = SampleSchedule(40, 4, 5, 3, 0, order="drawn", batches=10)
     assert course.after(course, 7) == 7
     assert other.after(course, 10) == 4, "after two epochs"
     with pytest.raises(UsageError, match="in the middle of epoch 2"):
@@ -89,8 +89,8 @@ def test_a_drawn_order_goes_on_only_as_it_was_cut() -> None:
 
 
 def test_drop_last_and_in_order() -> None:
-    course = Course(11, 3, 2, 1, 0, order="in order", left_out=2)
+    course = SampleSchedule(11, 3, 2, 1, 0, order="in order", left_out=2)
     slots = [course.slot_samples(step, slot).tolist() for step in range(course.steps) for slot in range(2)]
     assert slots == [[0, 1, 2], [3, 4, 5], [6, 7, 8], []]
     with pytest.raises(UsageError, match="drop_last leaves nothing"):
-        Course(2, 3, 2, 1, 0, left_out=2)
+        SampleSchedule(2, 3, 2, 1, 0, left_out=2)

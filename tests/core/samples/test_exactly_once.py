@@ -13,7 +13,7 @@ from reknit.ledger.exactly_once import verify
 from reknit.ledger.report import Proof
 from reknit.runtime.errors import UsageError
 from reknit.sampling.micro_batch_assignment import split
-from reknit.sampling.sample_order import ENDLESS, Course
+from reknit.sampling.sample_order import ENDLESS, SampleSchedule
 from support.services.history import chain_of, member, registered, world
 from support.services.ledger_records import TERMS, calm, read_with
 
@@ -229,7 +229,7 @@ def test_one_problem_does_not_hide_in_a_thousand() -> None:
 
 def test_a_hundred_thousand_steps_take_a_moment_and_little_memory() -> None:
     terms = Terms(slots=4, micro_batch=1, samples=4000, epochs=100, seed=1)
-    course = Course(4000, 1, 4, 100, 1)
+    course = SampleSchedule(4000, 1, 4, 100, 1)
     events: list[Event] = [registered("a", terms)]
     ranges = split(4, ["a", "b"])
     for first in range(0, course.steps, 20):
@@ -247,10 +247,10 @@ def test_a_hundred_thousand_steps_take_a_moment_and_little_memory() -> None:
 @pytest.mark.parametrize(("micro_batch", "slots", "there"), [(6, 2, 3), (3, 2, 6), (6, 4, -1), (12, 1, 3), (2, 3, 6)])
 def test_a_run_that_goes_on_with_other_batches_is_proved(micro_batch: int, slots: int, there: int) -> None:
     """Three steps of 12 samples are done of the first epoch; the rest of the run takes other steps."""
-    course = Course(50, micro_batch, slots, 2, 7)
+    course = SampleSchedule(50, micro_batch, slots, 2, 7)
     if there < 0:
         with pytest.raises(UsageError):
-            course.after(Course(50, 3, 4, 2, 7), 3)
+            course.after(SampleSchedule(50, 3, 4, 2, 7), 3)
         return
     terms = msgspec.structs.replace(TERMS, micro_batch=micro_batch, slots=slots)
     events = [*calm(finish=False, steps=3), JobFinished(run="r1", outcome="stopped", step=3)]

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from reknit.runtime.errors import UsageError
 from reknit.sampling.permutation import permute
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 
 courses = st.builds(
-    Course,
+    SampleSchedule,
     samples=st.integers(1, 120),
     micro_batch=st.integers(1, 17),
     slots=st.integers(1, 9),
@@ -37,7 +37,7 @@ def test_the_order_of_an_epoch_is_a_bijection(samples: int, seed: int, epoch: in
 
 @given(courses)
 @settings(max_examples=60)
-def test_every_epoch_has_every_sample_once(course: Course) -> None:
+def test_every_epoch_has_every_sample_once(course: SampleSchedule) -> None:
     for epoch in range(course.epochs):
         steps = [s for s in range(course.steps) if course.epoch_of(s) == epoch]
         assert len(steps) == course.steps_an_epoch
@@ -46,7 +46,7 @@ def test_every_epoch_has_every_sample_once(course: Course) -> None:
 
 
 @given(courses)
-def test_slots_of_a_step_are_contiguous_and_only_a_tail_is_uneven(course: Course) -> None:
+def test_slots_of_a_step_are_contiguous_and_only_a_tail_is_uneven(course: SampleSchedule) -> None:
     for step in range(course.steps_an_epoch):
         first, end = course.span(step)
         full = end - first == course.batch
@@ -70,10 +70,10 @@ def test_slots_of_a_step_are_contiguous_and_only_a_tail_is_uneven(course: Course
 
 
 @given(courses)
-@example(Course(samples=17, micro_batch=4, slots=2, epochs=1, seed=0))
-@example(Course(samples=9, micro_batch=2, slots=4, epochs=1, seed=0))
-@example(Course(samples=3, micro_batch=2, slots=2, epochs=1, seed=0))
-def test_no_micro_batch_has_one_sample_alone(course: Course) -> None:
+@example(SampleSchedule(samples=17, micro_batch=4, slots=2, epochs=1, seed=0))
+@example(SampleSchedule(samples=9, micro_batch=2, slots=4, epochs=1, seed=0))
+@example(SampleSchedule(samples=3, micro_batch=2, slots=2, epochs=1, seed=0))
+def test_no_micro_batch_has_one_sample_alone(course: SampleSchedule) -> None:
     """Batch norm would end the run there, at the end of its first epoch."""
     if course.micro_batch == 1 or course.samples == 1 or course.batch == 2:
         return  # it was asked for, or there is nothing to lend
@@ -83,11 +83,11 @@ def test_no_micro_batch_has_one_sample_alone(course: Course) -> None:
 
 
 @given(courses, st.data())
-def test_samples_of_a_slot_depend_on_nothing_else(course: Course, data: st.DataObject) -> None:
+def test_samples_of_a_slot_depend_on_nothing_else(course: SampleSchedule, data: st.DataObject) -> None:
     """Looked up alone, from a course made anew: what a joiner or an heir of a slot computes."""
     step = data.draw(st.integers(0, course.steps - 1))
     slot = data.draw(st.integers(0, course.slots - 1))
-    again = Course(
+    again = SampleSchedule(
         samples=course.samples,
         micro_batch=course.micro_batch,
         slots=course.slots,
@@ -99,7 +99,7 @@ def test_samples_of_a_slot_depend_on_nothing_else(course: Course, data: st.DataO
 
 def test_epochs_and_seeds_differ_and_the_order_is_pinned() -> None:
     """The first samples of a known course: a change of the order would break every run that resumes."""
-    course = Course(samples=1000, micro_batch=4, slots=2, epochs=2, seed=0)
+    course = SampleSchedule(samples=1000, micro_batch=4, slots=2, epochs=2, seed=0)
     orders = {
         (seed, epoch): permute(np.arange(1000, dtype=np.uint64), 1000, seed, epoch).tolist()
         for seed in (0, 1)
@@ -117,7 +117,7 @@ PINNED = [406, 883, 30, 178]
 
 
 def test_a_large_dataset_costs_no_table() -> None:
-    course = Course(samples=10**12, micro_batch=8, slots=8, epochs=1, seed=5)
+    course = SampleSchedule(samples=10**12, micro_batch=8, slots=8, epochs=1, seed=5)
     ids = np.concatenate([course.slot_samples(10**9, slot) for slot in range(8)])
     assert len(set(ids.tolist())) == 64
     assert ids.min() >= 0
@@ -146,11 +146,11 @@ def test_slot_seeds_differ() -> None:
 def test_a_course_of_nothing_is_refused_by_name(field: str, value: int) -> None:
     numbers = {"samples": 1, "micro_batch": 1, "slots": 1, "epochs": 1, "seed": 0, field: value}
     with pytest.raises(UsageError, match=rf"{field} is {value}, must be at least 1"):
-        Course(**numbers)
+        SampleSchedule(**numbers)
 
 
 @given(courses, st.data())
-def test_a_place_in_the_order_is_found_in_other_batches_or_refused(course: Course, data: st.DataObject) -> None:
+def test_a_place_in_the_order_is_found_in_other_batches_or_refused(course: SampleSchedule, data: st.DataObject) -> None:
     """What is done by then is the same set of samples; so each is still used once an epoch."""
     other = dataclasses.replace(
         course, micro_batch=data.draw(st.integers(1, 17)), slots=data.draw(st.integers(1, 9)), epochs=9
@@ -170,7 +170,7 @@ def test_a_place_in_the_order_is_found_in_other_batches_or_refused(course: Cours
 
 
 def test_a_last_sample_that_borrows_another_is_not_lost_in_other_batches() -> None:
-    course = Course(samples=49, micro_batch=1, slots=16, epochs=2, seed=1)
+    course = SampleSchedule(samples=49, micro_batch=1, slots=16, epochs=2, seed=1)
     with pytest.raises(UsageError, match="no step here begins"):
         dataclasses.replace(course, micro_batch=2, slots=8).after(course, 3)
 
@@ -179,6 +179,6 @@ def test_a_last_sample_that_borrows_another_is_not_lost_in_other_batches() -> No
     ("change", "said"), [({"samples": 50}, "50 samples here, and had 40"), ({"seed": 2}, "2 here")]
 )
 def test_another_order_is_refused_with_both_numbers(change: dict[str, int], said: str) -> None:
-    course = Course(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)
+    course = SampleSchedule(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)
     with pytest.raises(UsageError, match=said):
         dataclasses.replace(course, **change).after(course, 4)

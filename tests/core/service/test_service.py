@@ -18,10 +18,10 @@ import pytest
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
-from reknit.events import JobFinished, JobScaled, JobSubmitted, NodePulse, TargetsSet, WorldChanged
+from reknit.events import JobFinished, JobScaled, JobSubmitted, NodeHeartbeat, TargetsSet, WorldChanged
 from reknit.runtime import telemetry
-from reknit.service_runner.reducer_types import Opening
-from reknit.service_runner.service import Decision, Disconnected, Out, Runner, Service, Tick, Told
+from reknit.service_runner.reducer_types import TraceStart
+from reknit.service_runner.service import Decision, Disconnected, Publication, ReducerInput, Runner, Service, Tick
 from support.buses import Broker, joined, numbered, numbers, until
 
 
@@ -34,7 +34,7 @@ class Counted:
     last: int = 0
 
 
-def count(state: Counted, told: Told) -> Decision[Counted]:
+def count(state: Counted, told: ReducerInput) -> Decision[Counted]:
     """At each tick ask for the next world, if one is missing: level-triggered, as reducers must be."""
     event = told.event
     if isinstance(event, JobScaled):
@@ -46,8 +46,8 @@ def count(state: Counted, told: Told) -> Decision[Counted]:
     if isinstance(event, Tick) and state.worlds < state.wanted:
         number = state.worlds + 1
         world = WorldChanged(generation=number, run="r", status="running")
-        opens = Opening("world.even", "it is even") if number % 2 == 0 else None
-        out = Out(world, id=f"world/{number}", expect_last=state.last, opens=opens)
+        opens = TraceStart("world.even", "it is even") if number % 2 == 0 else None
+        out = Publication(world, id=f"world/{number}", expect_last=state.last, opens=opens)
         return Decision(state, (out,), reason=f"number {number} was heard")
     return Decision(state)
 
@@ -75,7 +75,7 @@ def start_service(endpoint: Endpoint, **env: str) -> subprocess.Popen[bytes]:
 @contextlib.asynccontextmanager
 async def running(
     endpoint: Endpoint,
-    decide: Callable[[Any, Told], Decision[Any]],
+    decide: Callable[[Any, ReducerInput], Decision[Any]],
     **more: Any,
 ) -> AsyncIterator[Runner[Any]]:
     """A runner in this process, ended at the end."""
@@ -187,12 +187,12 @@ async def test_terminated_while_the_broker_is_away(broker: Broker) -> None:
 
 
 async def test_replay_is_not_live_and_asks_for_nothing(endpoint: Endpoint) -> None:
-    told: list[Told] = []
+    told: list[ReducerInput] = []
 
-    def listen(state: Any, what: Told) -> Decision[Any]:
+    def listen(state: Any, what: ReducerInput) -> Decision[Any]:
         told.append(what)
         if isinstance(what.event, JobScaled):
-            return Decision(state, (Out(WorldChanged(generation=1, run="r", status="running"), id="w"),))
+            return Decision(state, (Publication(WorldChanged(generation=1, run="r", status="running"), id="w"),))
         return Decision(state)
 
     async with joined(endpoint) as bus:
@@ -214,18 +214,18 @@ async def test_what_is_under_way_is_not_asked_for_twice(broker: Broker) -> None:
     """Ticks ask again and again during an outage; afterwards there is one."""
     asked: list[int] = []
 
-    def ask(state: Any, told: Told) -> Decision[Any]:
+    def ask(state: Any, told: ReducerInput) -> Decision[Any]:
         if isinstance(told.event, WorldChanged):
             return Decision("done")
         if isinstance(told.event, Tick) and state != "done":
             asked.append(1)
-            return Decision(state, (Out(WorldChanged(generation=1, run="r", status="running"), id="w"),))
+            return Decision(state, (Publication(WorldChanged(generation=1, run="r", status="running"), id="w"),))
         return Decision(state)
 
     async with joined(broker.endpoint) as bus:
         async with running(broker.endpoint, ask) as runner:
             broker.kill()
-            runner._tell(Told("j", numbered(1), 0.0))
+            runner._tell(ReducerInput("j", numbered(1), 0.0))
             await until(lambda: len(asked) > 10, "ten ticks")
             assert runner._publications.waiting <= 1
             broker.start()
@@ -236,16 +236,16 @@ async def test_what_is_under_way_is_not_asked_for_twice(broker: Broker) -> None:
 async def test_what_is_worth_saying_for_a_moment_only_is_not_said_after_an_outage(broker: Broker) -> None:
     """Nor is it said if it had to wait too long behind others; what is always true is said."""
 
-    def ask(state: Any, told: Told) -> Decision[Any]:
+    def ask(state: Any, told: ReducerInput) -> Decision[Any]:
         if not isinstance(told.event, JobScaled):
             return Decision(state)
-        now = Out(WorldChanged(generation=1, run="r", status="running"), id="now", within=0.3)
-        behind = Out(WorldChanged(generation=2, run="r", status="running"), id="behind", within=0.2)
-        return Decision(state, (now, behind, Out(TargetsSet(run="r"), id="always")))
+        now = Publication(WorldChanged(generation=1, run="r", status="running"), id="now", within=0.3)
+        behind = Publication(WorldChanged(generation=2, run="r", status="running"), id="behind", within=0.2)
+        return Decision(state, (now, behind, Publication(TargetsSet(run="r"), id="always")))
 
     async with joined(broker.endpoint) as bus, running(broker.endpoint, ask) as runner:
         broker.kill()
-        runner._tell(Told("j", numbered(1), 0.0))
+        runner._tell(ReducerInput("j", numbered(1), 0.0))
         assert len(runner._publications.under_way) == 3
         await until(
             lambda: {key[2] for key in runner._publications.under_way} <= {"always"}, "the others to be given up"
@@ -256,16 +256,16 @@ async def test_what_is_worth_saying_for_a_moment_only_is_not_said_after_an_outag
 
 
 async def test_pulses_and_disconnects_are_told(endpoint: Endpoint) -> None:
-    told: list[Told] = []
+    told: list[ReducerInput] = []
 
-    def listen(state: Any, what: Told) -> Decision[Any]:
+    def listen(state: Any, what: ReducerInput) -> Decision[Any]:
         told.append(what)
         return Decision(state)
 
     async with joined(endpoint) as bus, running(endpoint, listen, pulses=True, disconnects=True):
         await bus.publish("j", numbered(1))
         await bus.publish("k", numbered(1))
-        pulse = NodePulse(node="n1")
+        pulse = NodeHeartbeat(node="n1")
 
         def has_pulse() -> bool:
             return any(t.job == "j" and t.event == pulse for t in told)
@@ -292,7 +292,7 @@ async def test_actions_are_done_in_order_not_twice_and_their_errors_are_survived
     class Write:
         number: int
 
-    def ask(state: Any, told: Told) -> Decision[Any]:
+    def ask(state: Any, told: ReducerInput) -> Decision[Any]:
         if isinstance(told.event, JobScaled):
             state = (*state, told.event.workers)
         return Decision(state, do=tuple(Write(n) for n in state)) if len(done) < 30 else Decision(state)
@@ -315,7 +315,7 @@ async def test_a_finished_job_gets_no_ticks_after_a_while(endpoint: Endpoint, mo
     monkeypatch.setattr("reknit.service_runner.service._TICKS_AFTER_END", 0.1)
     ticks: list[str] = []
 
-    def listen(state: Any, told: Told) -> Decision[Any]:
+    def listen(state: Any, told: ReducerInput) -> Decision[Any]:
         if isinstance(told.event, Tick):
             ticks.append(told.job)
         return Decision(state)

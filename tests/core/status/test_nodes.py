@@ -11,8 +11,8 @@ from reknit.events import (
     Event,
     JobFinished,
     JobSubmitted,
+    NodeHeartbeat,
     NodeHeld,
-    NodePulse,
     WorkerExited,
     WorkerFinished,
     WorkerLeaving,
@@ -51,7 +51,7 @@ def told(*events: Event) -> Status:
 
 def beat(status: Status, *names: str, now: float = 10.0) -> Status:
     for name in names:
-        status = hear(status, NodePulse(node=name), now)
+        status = hear(status, NodeHeartbeat(node=name), now)
     return status
 
 
@@ -183,7 +183,7 @@ def test_late_words_about_an_agent_before_the_present_one_change_nothing() -> No
 
 
 def test_when_it_was_heard_last() -> None:
-    status = hear(told(JobSubmitted(run="r1", script="t.py"), came("a")), NodePulse(node="a", load=1.5), 7.0)
+    status = hear(told(JobSubmitted(run="r1", script="t.py"), came("a")), NodeHeartbeat(node="a", load=1.5), 7.0)
     (a,) = nodes(status, 9.0)
     assert (a["silent"], a["load"]) == (2.0, 1.5)
     assert node_row(a, 0.0)[8] == "2.0 s ago"

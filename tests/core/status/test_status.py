@@ -27,7 +27,7 @@ from reknit.events import (
     WorkerCaughtUp,
     WorkerExited,
     WorkerFailed,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerRefused,
     WorkerStarted,
 )
@@ -87,8 +87,8 @@ def test_the_story_of_a_run() -> None:
     assert report(told(*begun(), end))["root_worker"] == "b"
 
 
-def beat(worker: str, committed: int, incarnation: int = 1, phase: str = "learn") -> WorkerPulse:
-    return WorkerPulse(
+def beat(worker: str, committed: int, incarnation: int = 1, phase: str = "learn") -> WorkerHeartbeat:
+    return WorkerHeartbeat(
         worker=worker, incarnation=incarnation, generation=0, step=committed, committed=committed, phase=phase
     )
 
@@ -236,7 +236,7 @@ def test_a_restore_takes_steps_and_losses_back_and_late_words_do_not_count() -> 
 
 def test_heartbeats_of_another_incarnation_are_not_the_workers() -> None:
     status = told(*begun())
-    pulse = WorkerPulse(worker="a", incarnation=7, generation=1, step=3, committed=3)
+    pulse = WorkerHeartbeat(worker="a", incarnation=7, generation=1, step=3, committed=3)
     assert hear(status, pulse, 9.0) == status
     status = see(status, WorkerStarted(worker="a", incarnation=7, node="n", pid=5), 10.0)
     assert hear(status, pulse, 11.0).workers["a"].pulse == pulse
@@ -252,7 +252,7 @@ def test_the_report_is_json_even_with_a_loss_that_is_not_a_number() -> None:
     status = told(*begun(), record(0, loss=float("nan")))
     status = hear(
         status,
-        WorkerPulse(
+        WorkerHeartbeat(
             worker="a", incarnation=1, generation=1, step=1, committed=1, loss=float("inf"), rate=float("nan"), rss=7
         ),
         9.0,
@@ -269,7 +269,9 @@ def test_the_report_tells_how_long_is_left_and_how_fast_a_world_was_mended() -> 
     status = see(status, RingRecovered(worker="a", generation=2, step=1, seconds=0.04), 9.0)
     saved = CheckpointCommitted(checkpoint="c", step=1, path="p", bytes=1, seconds=0.1)
     status = see(status, saved, 9.5)
-    pulse = WorkerPulse(worker="a", incarnation=1, generation=2, step=10, committed=10, step_seconds=0.5, samples=80)
+    pulse = WorkerHeartbeat(
+        worker="a", incarnation=1, generation=2, step=10, committed=10, step_seconds=0.5, samples=80
+    )
     plain = report(hear(status, pulse, 10.0), 10.0)
     assert plain["progress"]["seconds_left"] == 10.0
     assert plain["progress"]["samples"] == 80

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reknit.events import NodePulse
-from reknit.service_runner.service import Tick, Told
+from reknit.events import NodeHeartbeat
+from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.membership.decide import HEARTBEAT_BATCH, decide
 from reknit.services.membership.state.view import View, node_key
 
@@ -12,19 +12,19 @@ def test_observations_are_copied_once_per_batch() -> None:
     view, copies = View("job", "m0"), 0
     for number in range(1000):
         before = view.sight
-        view = decide(view, Told("job", NodePulse(node=f"n{number}"), 1.0)).state
+        view = decide(view, ReducerInput("job", NodeHeartbeat(node=f"n{number}"), 1.0)).state
         copies += view.sight is not before
     assert copies == 1000 // HEARTBEAT_BATCH
 
 
 def test_tick_applies_pending_heartbeats_with_their_times_of_receipt() -> None:
-    view = decide(View("job", "m0"), Told("job", NodePulse(node="a"), 1.0)).state
-    view = decide(view, Told("job", Tick(), 1.1)).state
+    view = decide(View("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a"), 1.0)).state
+    view = decide(view, ReducerInput("job", Tick(), 1.1)).state
     assert view.sight.streams[node_key("a")].spoke == 1.0
     assert view.pending_heartbeats == ()
 
 
 def test_changed_reachability_report_is_applied_immediately() -> None:
-    decision = decide(View("job", "m0"), Told("job", NodePulse(node="a", silent=("b",)), 1.0))
+    decision = decide(View("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a", silent=("b",)), 1.0))
     assert decision.state.sight.reports == {"a": (1.0, ("b",))}
     assert decision.wake is not None

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 
-from reknit.events import AgentJoined, NodePulse
+from reknit.events import AgentJoined, NodeHeartbeat
 from reknit.services.membership.detection.signs_of_life import hear
 from reknit.services.membership.ring.topology import Topology
-from reknit.services.membership.state.view import Record, Sight
+from reknit.services.membership.state.view import LocalObservations, LogState
 from support.membership.town import Town
 
 
@@ -32,7 +32,7 @@ def test_a_job_begins_with_near_nodes_side_by_side() -> None:
     for name in "abc":
         join(town, name)
     for name, rtt in far.items():
-        town.pulse(NodePulse(node=name, rtt=rtt))
+        town.pulse(NodeHeartbeat(node=name, rtt=rtt))
     join(town, "d")
     town.until(lambda: bool(town.worlds))
     assert town.members == ["a-0", "c-0", "b-0", "d-0"]
@@ -60,7 +60,7 @@ def test_what_is_measured_anew_is_no_reason_for_another_paused_world() -> None:
     town.until(lambda: bool(town.worlds), limit=200.0)
     assert town.world.status == "paused"
     for times in itertools.islice(itertools.cycle([(0.2, 30.0), (30.0, 0.2)]), 12):
-        town.pulse(NodePulse(node="a", rtt={"b": times[0], "c": times[1]}))
+        town.pulse(NodeHeartbeat(node="a", rtt={"b": times[0], "c": times[1]}))
         town.run(2.0)
     assert len(town.worlds) == 1
     assert town.members == ["a-0", "b-0", "c-0"]
@@ -68,10 +68,12 @@ def test_what_is_measured_anew_is_no_reason_for_another_paused_world() -> None:
 
 def test_a_thin_path_counts_as_a_long_one() -> None:
     def order(rate: float) -> str:
-        sight = Sight()
+        sight = LocalObservations()
         for node, other in ("ab", "ba", "cd", "dc"):
-            pulse = NodePulse(node=node, rtt=dict.fromkeys("abcd", 0.2), bandwidth={other: rate if node < "c" else 1e9})
-            sight = hear(Record(), sight, [(pulse, 1.0)])
+            pulse = NodeHeartbeat(
+                node=node, rtt=dict.fromkeys("abcd", 0.2), bandwidth={other: rate if node < "c" else 1e9}
+            )
+            sight = hear(LogState(), sight, [(pulse, 1.0)])
         return "".join(Topology({}, sight.rtt).order("abcd"))
 
     assert (order(1e6), order(1e8)) == ("acbd", "abcd")

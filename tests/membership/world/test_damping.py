@@ -8,7 +8,7 @@ from reknit.events import JobSubmitted, NodeHeld, WorkerExited, WorkerStarted
 from reknit.services.membership.log_fold.log_fold import read
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper, came, door, failed, hold_of, kept, quarantine_of, returned
-from reknit.services.membership.state.view import Record
+from reknit.services.membership.state.view import LogState
 from support.membership.town import EPOCH, House, Town
 
 BAD = "exit code 1: RuntimeError: CUDA error: uncorrectable ECC error"
@@ -107,7 +107,7 @@ def test_the_next_quarantine_is_longer_until_there_was_peace() -> None:
     ],
 )
 def test_only_exits_that_are_not_external_count_against_the_node(code: int, out_of_memory: bool, counts: bool) -> None:
-    record = Record()
+    record = LogState()
     for event in (
         JobSubmitted(run="r", script="train.py"),
         WorkerStarted(worker="a-0", incarnation=1, node="a", pid=1),

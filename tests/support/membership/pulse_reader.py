@@ -12,7 +12,7 @@ from pathlib import Path
 
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AnyPulse, NodePulse
+from reknit.events import AnyPulse, NodeHeartbeat
 
 
 async def main(endpoint: Endpoint, job: str) -> None:
@@ -20,7 +20,7 @@ async def main(endpoint: Endpoint, job: str) -> None:
     said: dict[str, str] = {}
 
     def hear(_job: str, pulse: AnyPulse) -> None:
-        if isinstance(pulse, NodePulse):
+        if isinstance(pulse, NodeHeartbeat):
             line = json.dumps({"node": pulse.node, "silent": pulse.silent, "sick": pulse.sick})
             if said.get(pulse.node) != line:
                 said[pulse.node] = line

@@ -1,8 +1,8 @@
 """Worker processes and their ring on one clock: steps, wishes to leave, copies of the state, the end of a run.
 
 What decides is real: the roll call, what a step agrees on, what a worker waits for before it leaves. The rest mirrors
-`Engine`, `Voice`, `Standing` and `Replica` in a few lines each: each thing takes a while that chance decides, everybody
-hears the log late and in its order, and who is killed says nothing more.
+the worker's classes in a few lines each. Each action takes a random time, all workers receive the event log late but in
+order, and a killed worker publishes nothing more.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.worker.collective.step_agreement import Plan, Settled, Wishes, merge, relieved
+from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests, merge, relieved
 from reknit.worker.ring import early_stop, recovery_decision
 from reknit.worker.ring.agreement_input import LAST_CHECKPOINT
 from reknit.worker.training.checkpoint.main_thread_copies import HEIRS
@@ -316,7 +316,7 @@ class Workers(Town):
         fed = any(p.life in outside and p.name in self.bodies and not p.leaving for p in self._processes())
         able = [p.name for p in ring if p.whole and not p.leaving]  # as the shards service sees it
         plan = Plan(world.generation, 1, split(SLOTS, able)) if set(able) - {r.worker for r in owners} else None
-        wishes: Wishes | None = Wishes(plan=plan) if plan is not None else None
+        wishes: StepRequests | None = StepRequests(plan=plan) if plan is not None else None
         for name in [r.worker for r in owners]:
             mine = self._wishes(by_name[name], fed=fed)
             wishes = mine if wishes is None else merge(wishes, mine)
@@ -346,10 +346,10 @@ class Workers(Town):
                 self._commit(process, settled, Copy(settled.checkpoint, step + 1, writers, world.generation))
             self._lets_go(process, settled, owners, short)
 
-    def _wishes(self, process: Process, *, fed: bool) -> Wishes:
-        """`Voice.wishes`."""
+    def _wishes(self, process: Process, *, fed: bool) -> StepRequests:
+        """`StepRequestBuilder.wishes`."""
         leaves = bool(process.leaving) and self.now >= process.stays_until
-        return Wishes(
+        return StepRequests(
             leaving=self._leavers | (frozenset({process.name}) if leaves else frozenset()),
             checkpoint=process.asked if process.step + 1 >= process.asked_from else "",
             fed=fed and not process.last_save.hurries(self.now),

@@ -21,13 +21,13 @@ from reknit.events import (
     JobFinished,
     JobStopAsked,
     JobSubmitted,
-    NodePulse,
-    WorkerPulse,
+    NodeHeartbeat,
+    WorkerHeartbeat,
 )
 from reknit.run import lifecycle, resume
-from reknit.run.lifecycle import Begin, Comer, Join, Late
+from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.runtime.errors import UsageError
-from reknit.service_runner.service import Tick, Told
+from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.checkpoint.decide import Commit, decide
 from reknit.services.checkpoint.view import View as Saving
 from support.membership.process_model import GRACE, Process
@@ -145,7 +145,7 @@ class Job(Workers):
         self._runs += 1
         mine = msgspec.structs.replace(self.spec, run=f"r{self._runs}")
         try:
-            decision = lifecycle.come(JOB, life, Comer(mine, node, True, self.identity), alive)
+            decision = lifecycle.come(JOB, life, JoiningNode(mine, node, True, self.identity), alive)
         except UsageError:
             del self.launchers[node]
             return
@@ -252,9 +252,9 @@ class Job(Workers):
                 self._reaches(process.name, lambda process=process: self._hear(process, event))
         return True
 
-    def pulse(self, pulse: WorkerPulse | NodePulse) -> None:
+    def pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
         super().pulse(pulse)
-        if isinstance(pulse, WorkerPulse):
+        if isinstance(pulse, WorkerHeartbeat):
             self._assemble(pulse)
 
     def _processes(self) -> list[Process]:
@@ -267,7 +267,7 @@ class Job(Workers):
         self._assemble(Tick())
 
     def _assemble(self, event: Any, seq: int = 0) -> None:
-        decision = decide(self._service, Told(JOB, event, self.now, seq=seq))
+        decision = decide(self._service, ReducerInput(JOB, event, self.now, seq=seq))
         self._service = decision.state
         for out in decision.out:
             self.later(self.chance.uniform(0.001, 0.03), lambda out=out: self.say(out.event, out.id) and None)

@@ -22,11 +22,11 @@ from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     AgentJoined,
-    NodePulse,
+    NodeHeartbeat,
     Terms,
     WorkerCaughtUp,
     WorkerExited,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerRegistered,
     WorkerStarted,
     WorkerStuck,
@@ -91,7 +91,7 @@ async def worker(told: dict[str, Any]) -> None:
                 catch_up(newest.generation)
         await bus.beat(
             told["job"],
-            WorkerPulse(
+            WorkerHeartbeat(
                 worker=name, incarnation=incarnation, generation=generation, step=1, committed=1, phase="compute"
             ),
         )
@@ -131,7 +131,7 @@ async def agent(told: dict[str, Any]) -> None:
                 stuck ^= {name}
                 said = "T stopped" if state == "T" else "R running"
                 bus.post(job, WorkerStuck(worker=name, incarnation=incarnation, node=node, state=said))
-        await bus.beat(job, NodePulse(node=node, workers=states))
+        await bus.beat(job, NodeHeartbeat(node=node, workers=states))
         await asyncio.sleep(BEAT)
 
 

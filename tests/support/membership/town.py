@@ -13,16 +13,16 @@ from typing import Any
 from reknit.events import (
     Event,
     JobFinished,
-    NodePulse,
+    NodeHeartbeat,
     TargetsSet,
-    WorkerPulse,
+    WorkerHeartbeat,
     WorkerRefused,
     WorkerUnreachable,
     WorldChanged,
     kind_of,
 )
-from reknit.service_runner.reducer_types import Opening
-from reknit.service_runner.service import Disconnected, Out, Tick, Told
+from reknit.service_runner.reducer_types import TraceStart
+from reknit.service_runner.service import Disconnected, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import Dial, decide
 from reknit.services.membership.state.view import View
 from support.membership.townsfolk import TERMS, Body, Townsfolk
@@ -73,7 +73,7 @@ class Town(Townsfolk):
         self.stale = 0
         self.dials: list[Dial] = []
         self.reasons: list[str] = []
-        self.stories: list[tuple[str, Opening | None]] = []
+        self.stories: list[tuple[str, TraceStart | None]] = []
         """Of each world, the trace that it is told in: one that goes on, or one that begins with it."""
         self._worlds: list[WorldChanged] = []
         self._suspended_until = 0.0
@@ -161,11 +161,11 @@ class Town(Townsfolk):
         newest = self.worlds[-1].generation if self.worlds else 0
         for node, up in self.nodes.items():
             if up:
-                self.pulse(NodePulse(node=node, silent=self.misses.get(node, ()), sick=node in self.sick))
+                self.pulse(NodeHeartbeat(node=node, silent=self.misses.get(node, ()), sick=node in self.sick))
         for body in self.bodies.values():
             if body.beats:
                 self.pulse(
-                    WorkerPulse(
+                    WorkerHeartbeat(
                         worker=body.worker,
                         incarnation=body.incarnation,
                         generation=newest if self.ring is None else self.ring,
@@ -178,7 +178,7 @@ class Town(Townsfolk):
                 )
                 body.in_phase += 0.25
 
-    def pulse(self, pulse: WorkerPulse | NodePulse) -> None:
+    def pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
         for house in self.houses:
             self._tell(house, pulse)
 
@@ -212,7 +212,9 @@ class Town(Townsfolk):
     def _tell(self, house: House, what: Any, seq: int = 0) -> None:
         at = self.stored[seq - 1] if seq else self.now + self.epoch
         trace = f"00-{seq}-b-01" if seq else ""
-        decision = decide(house.view, Told(JOB, what, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0))
+        decision = decide(
+            house.view, ReducerInput(JOB, what, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0)
+        )
         house.view = decision.state
         if decision.reason:
             self.reasons.append(decision.reason)
@@ -227,7 +229,7 @@ class Town(Townsfolk):
             self.dials.append(dial)
             self._answer(dial)
 
-    def _publish(self, out: Out) -> None:
+    def _publish(self, out: Publication) -> None:
         self.asked += 1
         if not self.lost and self.say(out.event, out.id, out.expect_last) and isinstance(out.event, WorldChanged):
             self.stories.append((out.trace, out.opens))
@@ -250,5 +252,5 @@ class Town(Townsfolk):
         """A fresh service reads the log from its beginning."""
         view = View(JOB, self.houses[0].view.proposer)
         for seq, event, _ in self.log:
-            view = decide(view, Told(JOB, event, self.now, seq=seq, live=False, at=self.stored[seq - 1])).state
+            view = decide(view, ReducerInput(JOB, event, self.now, seq=seq, live=False, at=self.stored[seq - 1])).state
         return view

@@ -22,8 +22,8 @@ from reknit.worker.ring import hash_chain, next_task
 from reknit.worker.ring.copy_requests import StateCopy
 from reknit.worker.ring.joining.candidate import Candidate
 from reknit.worker.ring.joining.result_backlog_limit import Limit
-from reknit.worker.ring.joining.result_stream import Feeder
-from reknit.worker.ring.joining.state_server import Teacher
+from reknit.worker.ring.joining.result_stream import CatchUpServer
+from reknit.worker.ring.joining.state_server import StateServer
 from reknit.worker.ring.tasks import Apply, Begin, Copy, Load, Result
 from support.ring.exchange import SECRET, exchange
 from support.ring.rings import wait_until
@@ -166,8 +166,8 @@ class PretendMember(Script):
         self.shared.chain = truth.chains[start]
         self.shared.current = self.shared.whole = True
         self.shared.phase = "compute"
-        self.feeder = Feeder(self.shared, limit=limit or Limit(1 << 30))
-        self.teacher = Teacher(self.shared)
+        self.feeder = CatchUpServer(self.shared, limit=limit or Limit(1 << 30))
+        self.teacher = StateServer(self.shared)
         self.listener = Listener("job", name, SECRET, "127.0.0.1", self._arrived)
         self.thread.start()
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from reknit.events import AnyPulse, Event, kind_of
-from reknit.service_runner.service import Decision, Out, Tick, Told
+from reknit.service_runner.service import Decision, Publication, ReducerInput, Tick
 
 S = TypeVar("S")
 
@@ -20,16 +20,16 @@ class Desk(Generic[S]):
     the broker's rules (an id once, compare-and-set) and told to it. With `lose` set its publications get lost.
     """
 
-    decide: Callable[[S, Told], Decision[S]]
+    decide: Callable[[S, ReducerInput], Decision[S]]
     state: S
     now: float = 100.0
     job: str = "j"
     lose: bool = False
     log: list[tuple[Event, str]] = dataclasses.field(default_factory=list)
-    said: list[Out] = dataclasses.field(default_factory=list)
+    said: list[Publication] = dataclasses.field(default_factory=list)
     done: list[Any] = dataclasses.field(default_factory=list)
 
-    def publish(self, *events: Event) -> list[Out]:
+    def publish(self, *events: Event) -> list[Publication]:
         before = len(self.said)
         for event in events:
             self._append(event, f"id-{len(self.log)}")
@@ -37,20 +37,20 @@ class Desk(Generic[S]):
 
     def pulse(self, *pulses: AnyPulse) -> None:
         for pulse in pulses:
-            self._tell(Told(self.job, pulse, self.now))
+            self._tell(ReducerInput(self.job, pulse, self.now))
 
-    def tick(self, seconds: float = 0.25, every: float = 0.25) -> list[Out]:
+    def tick(self, seconds: float = 0.25, every: float = 0.25) -> list[Publication]:
         before = len(self.said)
         end = self.now + seconds
         while self.now < end - 1e-9:
             self.now += every
-            self._tell(Told(self.job, Tick(), self.now))
+            self._tell(ReducerInput(self.job, Tick(), self.now))
         return self.said[before:]
 
     def replayed(self, fresh: S) -> S:
         """Return the state that a restarted service has once it has read the log."""
         for seq, (event, id_) in enumerate(self.log, start=1):
-            decision = self.decide(fresh, Told(self.job, event, self.now, seq, live=False, trace="t", id=id_))
+            decision = self.decide(fresh, ReducerInput(self.job, event, self.now, seq, live=False, trace="t", id=id_))
             assert isinstance(decision, Decision)
             fresh = decision.state
         return fresh
@@ -64,9 +64,9 @@ class Desk(Generic[S]):
 
     def _append(self, event: Event, id_: str) -> None:
         self.log.append((event, id_))
-        self._tell(Told(self.job, event, self.now, seq=len(self.log), id=id_, trace="t"))
+        self._tell(ReducerInput(self.job, event, self.now, seq=len(self.log), id=id_, trace="t"))
 
-    def _tell(self, told: Told) -> None:
+    def _tell(self, told: ReducerInput) -> None:
         decision = self.decide(self.state, told)
         self.state = decision.state
         self.done += decision.do
@@ -75,7 +75,7 @@ class Desk(Generic[S]):
             if not self.lose:
                 self._store(out)
 
-    def _store(self, out: Out) -> None:
+    def _store(self, out: Publication) -> None:
         assert isinstance(out.event, Event)
         if any(id_ == out.id for _, id_ in self.log):
             return

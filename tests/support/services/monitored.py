@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from reknit.bus.bus import Bus
-from reknit.events import JobSubmitted, Terms, WorkerPulse, WorkerStuck
+from reknit.events import JobSubmitted, Terms, WorkerHeartbeat, WorkerStuck
 from support.services.history import member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
@@ -25,7 +25,7 @@ async def begin(bus: Bus, job: str = "j", **spec: Any) -> None:
 
 async def beat(bus: Bus, committed: int = 3, job: str = "j") -> None:
     for worker in "ab":
-        pulse = WorkerPulse(
+        pulse = WorkerHeartbeat(
             worker=worker,
             incarnation=1,
             generation=1,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.events import Alert, JobSubmitted, NodePulse, StepsCommitted, Terms, WorkerPulse
+from reknit.events import Alert, JobSubmitted, NodeHeartbeat, StepsCommitted, Terms, WorkerHeartbeat
 from reknit.sampling.micro_batch_assignment import split
-from reknit.service_runner.reducer_types import Told
+from reknit.service_runner.reducer_types import ReducerInput
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.view import View
 from reknit.status.status import Status
@@ -42,7 +42,7 @@ class Watched(Desk[View]):
         self.publish(world(1, *(member(w) for w in workers)))
         self.tick(0.25)
 
-    def _tell(self, told: Told) -> None:
+    def _tell(self, told: ReducerInput) -> None:
         super()._tell(dataclasses.replace(told, at=self.now))  # the broker's clock shows the same
 
     def beat(
@@ -63,7 +63,7 @@ class Watched(Desk[View]):
                 node = member(worker).node
                 if node not in silent:
                     self.pulse(
-                        NodePulse(
+                        NodeHeartbeat(
                             node=node,
                             workers={worker: "S"},
                             memory_free=self.free,
@@ -78,7 +78,7 @@ class Watched(Desk[View]):
                     self.commit(self.step, self.step + steps - 1)
                 self.step += steps
 
-    def _pulse(self, worker: str, bent: dict[str, Any]) -> WorkerPulse:
+    def _pulse(self, worker: str, bent: dict[str, Any]) -> WorkerHeartbeat:
         usual: dict[str, Any] = {
             "worker": worker,
             "incarnation": self.incarnations[worker],
@@ -96,7 +96,7 @@ class Watched(Desk[View]):
             "steps_in_all": 1000,
             "current": True,
         }
-        return WorkerPulse(**(usual | bent))
+        return WorkerHeartbeat(**(usual | bent))
 
     def commit(self, first: int, last: int, loss: float | None = 0.5) -> None:
         self.publish(

@@ -11,14 +11,14 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import default_collate
 
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from support.cases import SEED, hashes, make, told
 
 
 class PlainStep:
     """The step of a plain loop."""
 
-    def __init__(self, index: int, course: Course) -> None:
+    def __init__(self, index: int, course: SampleSchedule) -> None:
         self.index, self.epoch = index, course.epoch_of(index)
         self.ends_epoch = (index + 1) % course.steps_an_epoch == 0
         self.loss: float | None = None
@@ -47,7 +47,7 @@ class PlainRing:
 def plain(name: str) -> dict[str, Any]:
     """Run a case in plain torch: slot by slot, gradients kept apart in fp32, summed in slot order, divided once."""
     c = make(name)
-    course = Course(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
+    course = SampleSchedule(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
     modules = [m for m in c.objects().values() if isinstance(m, nn.Module)]
     trained = [m for m in modules if not isinstance(m, AveragedModel)]
     parameters = [p for m in trained for p in m.parameters() if p.requires_grad]

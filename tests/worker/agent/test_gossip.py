@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reknit.bus.bus_thread import BusThread
-from reknit.events import AgentJoined, NodePulse
+from reknit.events import AgentJoined, NodeHeartbeat
 from support.agents import AgentUnderTest, until
 
 Make = Callable[..., AgentUnderTest]
@@ -23,12 +23,12 @@ while True:
 
 
 @contextmanager
-def heartbeats(one: AgentUnderTest) -> Iterator[dict[str, NodePulse]]:
+def heartbeats(one: AgentUnderTest) -> Iterator[dict[str, NodeHeartbeat]]:
     """Node -> its newest heartbeat."""
-    newest: dict[str, NodePulse] = {}
+    newest: dict[str, NodeHeartbeat] = {}
 
     def hear(_job: str, pulse: object) -> None:
-        if isinstance(pulse, NodePulse):
+        if isinstance(pulse, NodeHeartbeat):
             newest[pulse.node] = pulse
 
     bus = BusThread(one.endpoint, "test")

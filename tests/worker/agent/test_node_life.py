@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from reknit.bus.bus_thread import BusThread
-from reknit.events import AgentJoined, DrainAsked, NodePulse, WorkerExited, WorkerStarted
+from reknit.events import AgentJoined, DrainAsked, NodeHeartbeat, WorkerExited, WorkerStarted
 from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
@@ -77,13 +77,13 @@ def test_heartbeats_of_the_node(make_agent: Make) -> None:
     one.says("runs")
     pid = one.started().pid
     os.kill(pid, signal.SIGSTOP)
-    heard: list[NodePulse] = []
+    heard: list[NodeHeartbeat] = []
     bus = BusThread(one.endpoint, "test")
     bus.start()
     try:
 
         def hear(_job: str, pulse: object) -> None:
-            if isinstance(pulse, NodePulse):
+            if isinstance(pulse, NodeHeartbeat):
                 heard.append(pulse)
 
         bus.call(lambda b: b.pulses(hear, job=one.job))

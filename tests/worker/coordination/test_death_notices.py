@@ -10,7 +10,7 @@ import pytest
 from reknit.events import RingRepaired
 from reknit.worker.agent.cluster import death_notices
 from reknit.worker.process.liveness_lock import Lifeline
-from reknit.worker.training.job_event_listener import Hearing
+from reknit.worker.training.job_event_listener import JobEventListener
 from support.ring.breaks import SLOTS, calm
 from support.ring.rings import PretendWorker, Rings, wait_until
 
@@ -73,7 +73,7 @@ def test_a_replacement_is_not_the_lead_because_the_dead_one_was(rings: Rings) ->
     replacement.incarnation += 1
     survivor.without = ("a",)
     for shared in (replacement, survivor):
-        hearing = Hearing(shared, SimpleNamespace(on_world=lambda *_: None), None, None)
+        hearing = JobEventListener(shared, SimpleNamespace(on_world=lambda *_: None), None, None)
         hearing.hear(SimpleNamespace(event=rings.newest, trace=""))
         assert hearing.members == ("b", "c", "d")
 

@@ -16,7 +16,7 @@ import torch
 
 import reknit
 from reknit.sampling.dataset_content import differing
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.data import content_digest, dataset_fingerprint, script_random_generators
 from reknit.worker.data.batches import Batches
 
@@ -48,7 +48,7 @@ KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any], float]]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_slot_is_the_same_whoever_has_drawn_before(kind: str) -> None:
-    course = Course(24, 4, 3, 2, 7)
+    course = SampleSchedule(24, 4, 3, 2, 7)
     one, other = (Batches(Noisy(*KINDS[kind]), course) for _ in range(2))
     for slot in (2, 0, 1):
         other.fetch(1, slot)
@@ -61,7 +61,7 @@ def test_a_slot_is_the_same_whoever_has_drawn_before(kind: str) -> None:
 
 
 def test_one_that_is_made_late_is_found_too() -> None:
-    course = Course(24, 4, 3, 2, 7)
+    course = SampleSchedule(24, 4, 3, 2, 7)
     one, other = (Batches(Noisy(*KINDS["random.Random"], lazy=True), course) for _ in range(2))
     one.fetch(0, 0)
     other.fetch(1, 2), other.fetch(0, 0)

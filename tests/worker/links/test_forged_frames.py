@@ -7,7 +7,7 @@ import pytest
 
 from reknit.worker.collective.pieces import Piece, Section, Shape
 from reknit.worker.collective.reduction import Reduction, Route
-from reknit.worker.collective.step_agreement import Settled, Wishes
+from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import LinkBroken
 from support.ring.links import linked
@@ -49,7 +49,7 @@ def test_a_frame_that_is_not_due_is_refused(
             result=result,
             chain=1,
             own=lambda: [np.zeros(32, np.uint8)],
-            wishes=Wishes,
+            wishes=StepRequests,
             settle=lambda _wishes: Settled(()),
         )
         reduction.cut = CUT

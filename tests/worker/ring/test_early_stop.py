@@ -7,15 +7,15 @@ import pytest
 
 from reknit.sampling.micro_batch_assignment import covers, split
 from reknit.worker.collective import step_agreement
-from reknit.worker.collective.step_agreement import NEVER, Settled, Wishes
+from reknit.worker.collective.step_agreement import NEVER, Settled, StepRequests
 from reknit.worker.ring import early_stop
 
 RING = ["a", "b", "c"]
 
 
-def say(worker: str, since: int, *, away: bool, asked: bool = False) -> Wishes:
+def say(worker: str, since: int, *, away: bool, asked: bool = False) -> StepRequests:
     """What a worker tells, as `voice` makes it."""
-    return Wishes(
+    return StepRequests(
         chain=7,
         weights=5,
         leaving=frozenset({worker} if asked else ()),
@@ -25,7 +25,7 @@ def say(worker: str, since: int, *, away: bool, asked: bool = False) -> Wishes:
     )
 
 
-def settled(*wishes: Wishes) -> Settled:
+def settled(*wishes: StepRequests) -> Settled:
     merged = wishes[0]
     for one in wishes[1:]:
         merged = step_agreement.merge(merged, one)
@@ -53,7 +53,7 @@ def settled(*wishes: Wishes) -> Settled:
         ([say(w, 0, away=w == "a", asked=True) for w in RING], True),
     ],
 )
-def test_who_ends_the_run(wishes: list[Wishes], over: bool) -> None:
+def test_who_ends_the_run(wishes: list[StepRequests], over: bool) -> None:
     decided = settled(*wishes)
     assert decided.over is over
     assert decided.away == frozenset().union(*(w.away for w in wishes))

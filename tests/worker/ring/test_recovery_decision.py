@@ -264,7 +264,7 @@ def test_settle_never_gives_a_leaver_slots(ring, data):
     owners = tuple(r for r in micro_batch_assignment.split(slots, ring) if r.end > r.first)
     leaving = frozenset(data.draw(st.lists(st.sampled_from(ring), unique=True)))
     settled = step_agreement.settle(
-        step_agreement.Wishes(leaving=leaving), owners, slots, generation=1, ring=ring, current=frozenset(ring)
+        step_agreement.StepRequests(leaving=leaving), owners, slots, generation=1, ring=ring, current=frozenset(ring)
     )
     if settled.stop:
         assert leaving >= set(ring)
@@ -277,20 +277,20 @@ def test_settle_takes_a_fitting_plan_only():
     owners = ranges("a:0-4 b:4-8")
     args = {"generation": 3, "ring": ["a", "b", "c"], "current": {"a", "b"}}
     good = Plan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
-    assert step_agreement.settle(step_agreement.Wishes(plan=good), owners, 8, **args).owners == good.ranges
+    assert step_agreement.settle(step_agreement.StepRequests(plan=good), owners, 8, **args).owners == good.ranges
     for bad in (
         Plan(2, 9, good.ranges),
         Plan(3, 2, ranges("a:0-2 b:2-5")),
         Plan(3, 2, ranges("a:0-2 x:2-8")),
         Plan(3, 2, ranges("b:0-4 a:4-8")),
     ):
-        assert step_agreement.settle(step_agreement.Wishes(plan=bad), owners, 8, **args).owners == owners
+        assert step_agreement.settle(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners == owners
 
 
 @given(st.integers(-1, 5), st.integers(-1, 5), st.text("xy", max_size=2), st.text("xy", max_size=2))
 def test_merge_is_commutative(l1, l2, c1, c2):
-    a = step_agreement.Wishes(Plan(1, 1, ()), frozenset("p"), c1, l1)
-    b = step_agreement.Wishes(Plan(1, 2, ()), frozenset("q"), c2, l2)
+    a = step_agreement.StepRequests(Plan(1, 1, ()), frozenset("p"), c1, l1)
+    b = step_agreement.StepRequests(Plan(1, 2, ()), frozenset("q"), c2, l2)
     assert step_agreement.merge(a, b) == step_agreement.merge(b, a)
     assert step_agreement.merge(a, b).plan == b.plan
 
@@ -298,7 +298,7 @@ def test_merge_is_commutative(l1, l2, c1, c2):
 def test_control_survives_the_wire_and_garbage_is_named():
     from reknit.runtime.errors import WireError
 
-    w = step_agreement.Wishes(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), "ck", 7)
+    w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), "ck", 7)
     s = step_agreement.Settled(ranges("a:0-8"), frozenset("b"), "ck", 7, False)
     assert step_agreement.decode(step_agreement.encode(w)) == w
     assert step_agreement.decode(step_agreement.encode(s)) == s

@@ -13,13 +13,13 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.collective import step_agreement
 from reknit.worker.collective.means import fold
-from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote, Wishes
+from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote, StepRequests
 
 RING = ("w0", "w1", "w2")
 OWNERS = (Range(worker="w0", first=0, end=3), Range(worker="w1", first=3, end=6), Range(worker="w2", first=6, end=8))
 
 
-def settle(wishes: Wishes, generation: int = 4) -> Settled:
+def settle(wishes: StepRequests, generation: int = 4) -> Settled:
     return step_agreement.settle(wishes, OWNERS, 8, generation=generation, ring=RING, current=RING)
 
 
@@ -31,7 +31,7 @@ def test_means_are_the_same_bits_for_every_split_and_order_of_merging() -> None:
         total, weight = total + note.metrics["loss"][0], weight + note.metrics["loss"][1]
     for _ in range(50):
         shuffled = rng.sample(notes, 8)
-        parts = [Wishes(notes=tuple(sorted(shuffled[i::3], key=lambda n: n.slot))) for i in range(3)]
+        parts = [StepRequests(notes=tuple(sorted(shuffled[i::3], key=lambda n: n.slot))) for i in range(3)]
         merged = step_agreement.merge(step_agreement.merge(parts[2], parts[0]), parts[1])
         assert settle(merged).metrics == {"hits": 28.0 / 256.0, "loss": total / weight}
 
@@ -44,7 +44,9 @@ def test_a_metric_counts_where_it_was_given() -> None:
 
 
 def test_slots_that_are_not_finite_are_named() -> None:
-    merged = step_agreement.merge(Wishes(notes=(SlotNote(5, nonfinite=(9, 8)),)), Wishes(notes=(SlotNote(1),)))
+    merged = step_agreement.merge(
+        StepRequests(notes=(SlotNote(5, nonfinite=(9, 8)),)), StepRequests(notes=(SlotNote(1),))
+    )
     assert settle(merged).nonfinite == ((5, (9, 8)),)
 
 
@@ -55,29 +57,29 @@ def test_slots_that_are_not_finite_are_named() -> None:
 def test_the_ring_switches_to_a_planned_world_that_all_actives_heard_of(
     heard: tuple[int, int], generation: int, switch: int
 ) -> None:
-    merged = step_agreement.merge(Wishes(switch=heard[0]), Wishes(switch=heard[1]))
+    merged = step_agreement.merge(StepRequests(switch=heard[0]), StepRequests(switch=heard[1]))
     assert settle(merged, generation).switch == switch
 
 
 def test_a_run_that_stops_does_not_switch() -> None:
-    wishes = Wishes(leaving=frozenset(RING), switch=9)
+    wishes = StepRequests(leaving=frozenset(RING), switch=9)
     settled = settle(wishes)
     assert settled.stop
     assert settled.switch == 0
 
 
 def test_the_last_who_have_the_state_stay_while_somebody_learns_outside() -> None:
-    all_leave = step_agreement.merge(Wishes(leaving=frozenset(RING)), Wishes(fed=True, switch=0))
+    all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING)), StepRequests(fed=True, switch=0))
     settled = settle(all_leave)
     assert (settled.stop, settled.owners, settled.leaving) == (False, OWNERS, frozenset())
-    some = settle(step_agreement.merge(Wishes(leaving=frozenset({"w1"})), Wishes(fed=True)))
+    some = settle(step_agreement.merge(StepRequests(leaving=frozenset({"w1"})), StepRequests(fed=True)))
     assert (some.leaving, [r.worker for r in some.owners]) == ({"w1"}, ["w0", "w2"]), "others stay"
-    assert settle(step_agreement.merge(all_leave, Wishes(switch=9, fed=True))).switch == 0
+    assert settle(step_agreement.merge(all_leave, StepRequests(switch=9, fed=True))).switch == 0
 
 
 def test_the_last_who_have_the_state_stay_while_somebody_learns_in_the_ring() -> None:
     def settled(*leaving: str) -> Settled:
-        wishes = Wishes(leaving=frozenset(leaving))
+        wishes = StepRequests(leaving=frozenset(leaving))
         return step_agreement.settle(wishes, OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2])
 
     assert (settled("w0", "w1").stop, settled("w0", "w1").owners) == (False, OWNERS[:2])
@@ -87,7 +89,7 @@ def test_the_last_who_have_the_state_stay_while_somebody_learns_in_the_ring() ->
 
 @pytest.mark.parametrize("who", [0, 1])
 def test_a_job_that_is_to_stop_waits_for_nobody_who_learns(who: int) -> None:
-    asked = [Wishes(leaving=frozenset(RING[:2]), fed=True), Wishes(stopping=True)]
+    asked = [StepRequests(leaving=frozenset(RING[:2]), fed=True), StepRequests(stopping=True)]
     settled = step_agreement.settle(
         step_agreement.merge(asked[who], asked[1 - who]), OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2]
     )
@@ -95,11 +97,11 @@ def test_a_job_that_is_to_stop_waits_for_nobody_who_learns(who: int) -> None:
 
 
 def test_a_job_that_is_to_stop_does_not_go_on_with_its_spares() -> None:
-    leaving = Wishes(leaving=frozenset(RING[:2]), checkpoint="last")
+    leaving = StepRequests(leaving=frozenset(RING[:2]), checkpoint="last")
     ring = ("w0", "w1", "spare")
     goes_on = step_agreement.settle(leaving, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (goes_on.stop, [r.worker for r in goes_on.owners]) == (False, ["spare"])
-    stopping = step_agreement.merge(leaving, Wishes(stopping=True))
+    stopping = step_agreement.merge(leaving, StepRequests(stopping=True))
     stops = step_agreement.settle(stopping, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
     assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), "last")
     one = msgspec.structs.replace(stopping, leaving=frozenset({"w0"}))
@@ -109,12 +111,14 @@ def test_a_job_that_is_to_stop_does_not_go_on_with_its_spares() -> None:
 
 def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None:
     ring = ("w0", "w1")
-    both = step_agreement.merge(Wishes(leaving=frozenset({"w0"}), unsaved=True), Wishes(leaving=frozenset({"w1"})))
+    both = step_agreement.merge(
+        StepRequests(leaving=frozenset({"w0"}), unsaved=True), StepRequests(leaving=frozenset({"w1"}))
+    )
     assert both == step_agreement.merge(
-        Wishes(leaving=frozenset({"w1"})), Wishes(leaving=frozenset({"w0"}), unsaved=True)
+        StepRequests(leaving=frozenset({"w1"})), StepRequests(leaving=frozenset({"w0"}), unsaved=True)
     )
 
-    def settled(wishes: Wishes) -> Settled:
+    def settled(wishes: StepRequests) -> Settled:
         return step_agreement.settle(wishes, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
 
     waits = settled(both)
@@ -122,15 +126,15 @@ def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None
     asked = settled(msgspec.structs.replace(both, checkpoint="last"))
     assert (asked.stop, asked.owners, asked.checkpoint) == (True, (), "last")
     assert settled(msgspec.structs.replace(both, unsaved=False)).stop, "nobody waits for ever"
-    one = settled(Wishes(leaving=frozenset({"w0"}), unsaved=True))
+    one = settled(StepRequests(leaving=frozenset({"w0"}), unsaved=True))
     assert (one.leaving, [r.worker for r in one.owners]) == (frozenset({"w0"}), ["w1"]), "whoever is not the last goes"
 
 
 @pytest.mark.parametrize(
     "piece",
     [
-        Wishes(),
-        Wishes(
+        StepRequests(),
+        StepRequests(
             plan=Plan(3, 2, OWNERS),
             leaving=frozenset({"w1"}),
             checkpoint="c-7",
@@ -147,7 +151,7 @@ def test_the_last_who_leave_wait_for_a_last_checkpoint_to_be_asked_for() -> None
         Settled((), frozenset({"w0"}), "c", 1, True, 5, 6, 7, {"loss": math.inf}, ((3, (1, 2)), (4, ()))),
     ],
 )
-def test_bytes_go_both_ways(piece: Wishes | Settled) -> None:
+def test_bytes_go_both_ways(piece: StepRequests | Settled) -> None:
     again = step_agreement.decode(step_agreement.encode(piece))
     assert repr(again) == repr(piece)
 
@@ -160,12 +164,12 @@ def test_other_bytes_are_refused(plain: list[object]) -> None:
 
 def test_in_the_middle_of_an_optimizers_step_nothing_is_saved_and_nobody_stops() -> None:
     """Its gradient so far is in no weights yet; one of several workers may leave all the same."""
-    inner = Wishes(notes=(SlotNote(3, goes_on=True),))
-    all_leave = step_agreement.merge(Wishes(leaving=frozenset(RING), stopping=True, checkpoint="last"), inner)
+    inner = StepRequests(notes=(SlotNote(3, goes_on=True),))
+    all_leave = step_agreement.merge(StepRequests(leaving=frozenset(RING), stopping=True, checkpoint="last"), inner)
     settled = settle(all_leave)
     assert (settled.goes_on, settled.stop, settled.checkpoint, settled.owners) == (True, False, "", OWNERS)
     assert settled.leaving == frozenset()
-    one = settle(step_agreement.merge(Wishes(leaving=frozenset({"w1"}), checkpoint="c"), inner))
+    one = settle(step_agreement.merge(StepRequests(leaving=frozenset({"w1"}), checkpoint="c"), inner))
     assert (one.leaving, one.checkpoint) == ({"w1"}, "")
     last = settle(msgspec.structs.replace(all_leave, notes=(SlotNote(3),)))
     assert (last.goes_on, last.stop, last.checkpoint) == (False, True, "last")

@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 import reknit
 from reknit.runtime.errors import StateError, UsageError
-from reknit.sampling.sample_order import Course, slot_seed
+from reknit.sampling.sample_order import SampleSchedule, slot_seed
 
 SLOTS, MICRO, SAMPLES, EPOCHS = 4, 6, 50, 2
 
@@ -77,7 +77,7 @@ def seed_all(seed: int) -> None:
 def reference(model, make_optimizer, dataset) -> nn.Module:
     """Slot by slot: gradients kept apart in fp32, summed in slot order, divided once; buffers averaged likewise."""
     optimizer = make_optimizer(model)
-    course = Course(len(dataset), MICRO, SLOTS, EPOCHS, 3)
+    course = SampleSchedule(len(dataset), MICRO, SLOTS, EPOCHS, 3)
     for t in range(course.steps):
         first, end = course.span(t)
         total, divisor = None, (end - first) / MICRO

@@ -10,7 +10,7 @@ from torch import nn
 
 import reknit
 from reknit.runtime.errors import UsageError
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 
 
 def test_each_draw_is_there_once_and_has_its_own_numbers() -> None:
@@ -60,5 +60,5 @@ def test_a_dataset_for_so_many_steps() -> None:
 
 
 def test_a_run_may_go_on_for_more_steps() -> None:
-    earlier, longer = (Course(steps * 4, 1, 4, 1, 0, order="draws") for steps in (10, 20))
+    earlier, longer = (SampleSchedule(steps * 4, 1, 4, 1, 0, order="draws") for steps in (10, 20))
     assert longer.after(earlier, 10) == 10

@@ -16,7 +16,7 @@ import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.events import StepNotFinite
 from reknit.runtime.errors import UsageError
-from reknit.sampling.sample_order import Course
+from reknit.sampling.sample_order import SampleSchedule
 from support.cases import SEED
 from support.crews import Crew, alone, until
 
@@ -121,7 +121,7 @@ def test_parameters_that_change_inside_the_loop_are_noticed() -> None:
 
 
 def expected_bad() -> dict[str, list[list[Any]]]:
-    course = Course(60, 4, 6, 2, SEED)
+    course = SampleSchedule(60, 4, 6, 2, SEED)
     bad = set(course.slot_samples(1, 2)[:2].tolist()) | {int(course.slot_samples(4, s)[0]) for s in range(6)}
     found: dict[str, list[list[Any]]] = {}
     for step in range(course.steps):
@@ -157,7 +157,7 @@ def test_gradient_and_loss_are_told_apart(where: str, value: float) -> None:
     """A gradient alone; a loss alone; a sum that overflows although each slot is finite, which is nobody's fault."""
     model = nn.Linear(1, 1)
     named = {}
-    ids = {step: tuple(Course(12, 2, 3, 1, 0).slot_samples(step, 1).tolist()) for step in (0, 1)}
+    ids = {step: tuple(SampleSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist()) for step in (0, 1)}
     with reknit.join() as ring:
         ring.track(model=model)
         for step in ring.steps(DATA, micro_batch=2, slots=3):

@@ -17,7 +17,7 @@ from reknit.worker.collective.buffer_schema import ContentsDiffer, Item
 from reknit.worker.collective.group_transport import GroupTransport, LinkWatch, Unusable
 from reknit.worker.collective.pieces import Section, Shape
 from reknit.worker.collective.reduction import Reduction, Route
-from reknit.worker.collective.step_agreement import Settled, Wishes
+from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
 from support.ring.pairs import pair
@@ -54,7 +54,7 @@ class Two:
             chain=77,
             own=lambda: mine,
             own_shape=lambda: shape,
-            wishes=lambda: Wishes(chain=77),
+            wishes=lambda: StepRequests(chain=77),
             settle=lambda wishes: Settled(
                 owners=OWNERS,
                 chain=wishes.chain,

@@ -50,7 +50,7 @@ class Gossiping(asyncio.DatagramProtocol):
             self._seal.use(*(key.for_job(one.gossip, job) for one in key.credentials))
 
     def report(self) -> dict[str, Any]:
-        """Return what a heartbeat tells of it: the fields of `NodePulse`."""
+        """Return what a heartbeat tells of it: the fields of `NodeHeartbeat`."""
         return self.core.report() if self.core is not None else {}
 
     async def open(self, host: str) -> str:

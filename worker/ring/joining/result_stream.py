@@ -45,7 +45,7 @@ _MOST_KEPT = 64
 """Results that are looked for, at most, to go on without a gap; a worker keeps two."""
 
 
-class Feeder:
+class CatchUpServer:
     """All feeds of one member. Made once a session; `committed` and `serving` belong to the engine thread.
 
     Args:

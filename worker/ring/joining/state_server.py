@@ -30,7 +30,7 @@ class _Cannot(Exception):
     """There will be no copy here; its only argument is what the learner is told."""
 
 
-class Teacher(SideServer):
+class StateServer(SideServer):
     """Serves the state to learners.
 
     `ready` is called, on a serving thread, before a copy is asked for, to touch memory for it; what it returns is kept

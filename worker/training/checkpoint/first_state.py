@@ -18,7 +18,7 @@ from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.newest import candidates
 from reknit.events import CheckpointRestored
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
-from reknit.sampling.sample_order import Course, course_of
+from reknit.sampling.sample_order import SampleSchedule, course_of
 from reknit.worker.process import script_misuse
 from reknit.worker.process.node_memory import Sealed
 from reknit.worker.ring.ledger_queue import Pending
@@ -46,7 +46,7 @@ class Origin:
         shared: Exchange,
         tracked: Tracked,
         flat: Flat,
-        course: Course,
+        course: SampleSchedule,
         *,
         recent: MemorySnapshots,
         restored: Callable[[], CheckpointRestored | None],

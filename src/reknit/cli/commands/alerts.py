@@ -15,7 +15,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import Duration
 from reknit.events import Alert
 from reknit.launcher import output
-from reknit.launcher.job_reader import Look, look_at, looking
+from reknit.launcher.job_reader import JobReader, look_at, looking
 from reknit.status import validate_request
 from reknit.status.alerts import silenced_until
 from reknit.status.fold import see
@@ -104,7 +104,7 @@ async def _silence(settings: Settings, name: str, about: str, seconds: float, re
     output.note(until if seconds else f"people are notified of {what} again")
 
 
-async def _read(look: Look) -> tuple[Status, list[tuple[Received, Alert]]]:
+async def _read(look: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
     """The job's state, and all alerts of its log."""
     status, log = Status(look.job), []
     for received in await look.log():

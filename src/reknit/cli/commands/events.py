@@ -17,7 +17,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
 from reknit.events import AREAS, Event, JobFinished, kind_of
 from reknit.launcher import output
-from reknit.launcher.job_reader import Look, looking
+from reknit.launcher.job_reader import JobReader, looking
 from reknit.runtime.errors import UsageError
 from reknit.runtime.wording import did_you_mean
 
@@ -73,7 +73,7 @@ async def told(settings: Settings, show: Show, *, areas: Sequence[str] | None, f
             output.note("the job's broker is not running: nothing more will come")
 
 
-async def _follow(look: Look, show: Show, areas: Sequence[str] | None) -> None:
+async def _follow(look: JobReader, show: Show, areas: Sequence[str] | None) -> None:
     over = asyncio.Event()
     state = {"over": False, "live": False}
 

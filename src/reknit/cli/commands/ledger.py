@@ -13,7 +13,7 @@ from reknit.cli.app import app, verb
 from reknit.config.settings import Settings
 from reknit.events import Range
 from reknit.launcher import output
-from reknit.launcher.job_reader import Look, look_at
+from reknit.launcher.job_reader import JobReader, look_at
 from reknit.ledger import exactly_once
 from reknit.ledger.committed_steps import Line
 from reknit.ledger.where_sample_was_used import Use, uses
@@ -76,7 +76,7 @@ def show(
 def _line(settings: Settings) -> Line | None:
     """The newest run's committed steps; None if there was no run."""
 
-    async def read(look: Look) -> Line | None:
+    async def read(look: JobReader) -> Line | None:
         # a long log takes minutes, in which the connection may break and come back
         log = functools.partial(look.bus.read, job=look.job, areas=exactly_once.AREAS, deadline=600.0)
         return (await exactly_once.read(log)).line()

@@ -12,7 +12,7 @@ from reknit.cli.app import app, verb
 from reknit.config.settings import Settings
 from reknit.events import ShardsRequeued
 from reknit.launcher import output
-from reknit.launcher.job_reader import Look, look_at
+from reknit.launcher.job_reader import JobReader, look_at
 from reknit.launcher.job_status import acting
 from reknit.leases import ranges
 from reknit.leases.job_leases import AREAS, Leases, see
@@ -84,7 +84,7 @@ async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> 
         output.note(f"{counted(count, 'shard')} of lease {lease} will be tried again")
 
 
-async def _leases(look: Look) -> tuple[str, Leases]:
+async def _leases(look: JobReader) -> tuple[str, Leases]:
     known = Leases()
     for received in await look.log(AREAS):
         known = see(known, received.event)

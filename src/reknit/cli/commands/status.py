@@ -14,7 +14,7 @@ from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
 from reknit.launcher import output
-from reknit.launcher.job_reader import Look, look_at, looking
+from reknit.launcher.job_reader import JobReader, look_at, looking
 from reknit.launcher.job_status import status_of, told_of
 from reknit.runtime.errors import UsageError
 from reknit.status.describe_worker_counts import TO_GET_ONE, spares_of
@@ -265,7 +265,7 @@ async def _follow_services(settings: Settings, *, as_json: bool) -> None:
             before = now
 
 
-async def _read_services(look: Look) -> dict[str, dict[str, Any]]:
+async def _read_services(look: JobReader) -> dict[str, dict[str, Any]]:
     """Id -> what stands in the table, sorted by name; services of others that share the broker are among them."""
     found = await look.bus.micro.ask(_SERVICE_TIMEOUT)
     rows = {id_: {**said, **said.get("metadata", {})} for id_, said in found.items()}

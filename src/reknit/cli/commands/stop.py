@@ -15,7 +15,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
 from reknit.events import JobFinished, JobStopAsked
 from reknit.launcher import output
-from reknit.launcher.job_reader import Look
+from reknit.launcher.job_reader import JobReader
 from reknit.launcher.job_status import acting
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.status.status import Status
@@ -69,7 +69,7 @@ def _unsaved(found: Status) -> str:
     return f"no worker is left that has the state of step {found.committed}: no last checkpoint is taken, {newest}"
 
 
-async def _until_over(look: Look, run: str, wait: float) -> None:
+async def _until_over(look: JobReader, run: str, wait: float) -> None:
     over: asyncio.Future[JobFinished] = asyncio.get_running_loop().create_future()
 
     def heard(received: Received) -> None:

@@ -15,8 +15,8 @@ from rich.live import Live
 
 from reknit.bus.bus import Received
 from reknit.cli import status_lines
-from reknit.events import AnyPulse, DrainAsked, JobScaled, WorkerPulse
-from reknit.launcher.job_reader import Look
+from reknit.events import AnyPulse, DrainAsked, JobScaled, WorkerHeartbeat
+from reknit.launcher.job_reader import JobReader
 from reknit.launcher.job_status import told_of
 from reknit.runtime.errors import ReknitError
 from reknit.status import validate_request
@@ -34,7 +34,7 @@ SILENT = 5.0  # seconds without any heartbeat after which nobody seems to run th
 class Top:
     """One screen over one job."""
 
-    def __init__(self, look: Look) -> None:
+    def __init__(self, look: JobReader) -> None:
         self._look = look
         self._status = Status(look.job)
         self._heard = time.monotonic()
@@ -64,7 +64,7 @@ class Top:
 
     def _on_pulse(self, _job: str, pulse: AnyPulse) -> None:
         self._heard = time.monotonic()
-        self._pulses[pulse.worker if isinstance(pulse, WorkerPulse) else f"node {pulse.node}"] = pulse
+        self._pulses[pulse.worker if isinstance(pulse, WorkerHeartbeat) else f"node {pulse.node}"] = pulse
 
     def _told(self) -> dict[str, Any]:
         while self._pulses:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from reknit.events import Event, NodePulse, WorkerPulse, kind_of
+from reknit.events import Event, NodeHeartbeat, WorkerHeartbeat, kind_of
 from support.simulation.clock import Clock
 from support.simulation.network import Network
 
@@ -135,7 +135,7 @@ class Broker:
             return
         link.answer(session, post, self.append(post.event, post.id, post.expect_last), STORED)
 
-    def relay(self, pulse: WorkerPulse | NodePulse, when: float) -> None:
+    def relay(self, pulse: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
         """A heartbeat that arrives at `when` goes on to the services."""
         for service in self._services.values():
             service.hear_pulse(pulse, when)

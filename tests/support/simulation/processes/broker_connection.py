@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from reknit.events import Event, NodePulse, WorkerPulse
+from reknit.events import Event, NodeHeartbeat, WorkerHeartbeat
 from support.simulation.clock import Clock
 from support.simulation.network import NEAR, RETRANSMIT, Network
 
@@ -42,7 +42,7 @@ class Server(Protocol):
     def receive(self, link: Link, session: int, post: Post) -> None:
         """Something posted arrives."""
 
-    def relay(self, pulse: WorkerPulse | NodePulse, when: float) -> None:
+    def relay(self, pulse: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
         """A heartbeat arrives."""
 
     def after(self, seq: int, kinds: Collection[str] | None) -> list[Entry]:
@@ -72,7 +72,7 @@ class Link:
         runs: Callable[[], bool],
         kinds: Collection[str] | None = (),
         on_entry: Callable[[Entry], None] | None = None,
-        on_pulse: Callable[[WorkerPulse | NodePulse], None] | None = None,
+        on_pulse: Callable[[WorkerHeartbeat | NodeHeartbeat], None] | None = None,
         on_notice: Callable[[int, str], None] | None = None,
     ) -> None:
         self._broker = broker
@@ -98,7 +98,7 @@ class Link:
         self._out_at = 0.0
         self._outbox: list[Post] = []
         self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
-        self._held: list[Post | WorkerPulse | NodePulse] = []
+        self._held: list[Post | WorkerHeartbeat | NodeHeartbeat] = []
         self._behind = False
         self._stall = 0.0
         self._waiting = 0  # session in which the path is looked at
@@ -179,7 +179,7 @@ class Link:
         self._outbox.remove(post)
         return True
 
-    def pulse(self, pulse: WorkerPulse | NodePulse) -> None:
+    def pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
         """Send a heartbeat, if there is a connection."""
         if not self.client_id:
             return
@@ -188,14 +188,14 @@ class Link:
             return
         self._beat(pulse)
 
-    def _beat(self, pulse: WorkerPulse | NodePulse) -> None:
+    def _beat(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
         self._out_at = when = max(self._out_at, self._clock.now + self._network.segment(self.host, _HOST))
         if when - self._clock.now < RETRANSMIT:
             self._broker.relay(pulse, when)
         else:
             self._clock.at(when, self._beat_again, pulse)
 
-    def _beat_again(self, pulse: WorkerPulse | NodePulse) -> None:
+    def _beat_again(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
         """A heartbeat that was lost arrives, if its host was still there to send it again."""
         if not self._vanished:
             self._broker.relay(pulse, self._clock.now)
@@ -244,14 +244,14 @@ class Link:
         for entry in self._broker.after(self._sent, self.kinds):
             self.hear(entry)
 
-    def hear_pulse(self, pulse: WorkerPulse | NodePulse, when: float) -> None:
+    def hear_pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat, when: float) -> None:
         """A heartbeat that is at the broker at `when` comes on to us."""
         if self._on_pulse is None or not self._network.is_open(_HOST, self.host):
             return
         # Always as long: those of one sender stay in order.
         self._clock.at(when + NEAR[1], self._pulsed, self.session, pulse)
 
-    def _pulsed(self, session: int, pulse: WorkerPulse | NodePulse) -> None:
+    def _pulsed(self, session: int, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
         if session == self.session and self._broker.up and self._on_pulse is not None:
             self._deliver(self._on_pulse, pulse)
 
@@ -275,7 +275,7 @@ class Link:
 
     # ------------------------------------------------------------------------------------------------- stalled paths
 
-    def _hold(self, what: Post | WorkerPulse | NodePulse) -> None:
+    def _hold(self, what: Post | WorkerHeartbeat | NodeHeartbeat) -> None:
         self._held.append(what)
         self._wait()
 

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Literal, TypeAlias
 
-from reknit.events import NodePulse, WorkerPulse, kind_of
-from reknit.service_runner.reducer_types import Decision, Disconnected, Out, Tick, Told
+from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
+from reknit.service_runner.reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import DIAL_TIMEOUT, DIALS, Dial, decide
 from reknit.services.membership.state.view import View
 
@@ -26,7 +26,7 @@ TICK = 0.125
 PUBLISH_DEADLINE = 5.0
 
 Reach: TypeAlias = Literal["open", "refused", "silent"]
-Reducer: TypeAlias = Callable[[View, Told], Decision[View]]
+Reducer: TypeAlias = Callable[[View, ReducerInput], Decision[View]]
 
 
 class Hub:
@@ -69,9 +69,9 @@ class Hub:
         self.view = View(JOB, self.name)
         self.worlds = []
         self._alarm: float | None = None
-        self._outbox: deque[tuple[Out, str, float]] = deque()
+        self._outbox: deque[tuple[Publication, str, float]] = deque()
         self._under_way: set[tuple[str, str]] = set()
-        self._publishing: tuple[Out, Post] | None = None
+        self._publishing: tuple[Publication, Post] | None = None
         self._pending: set[Any] = set()
         self._dials = 0
         self._link = Link(
@@ -109,33 +109,37 @@ class Hub:
     # --------------------------------------------------------------------------------------------------------- inputs
 
     def _read(self, entry: Entry) -> None:
-        self._absorb(Told(JOB, entry.event, self._clock.now, seq=entry.seq, live=False, id=entry.id, at=entry.at))
+        self._absorb(
+            ReducerInput(JOB, entry.event, self._clock.now, seq=entry.seq, live=False, id=entry.id, at=entry.at)
+        )
 
     def _on_entry(self, entry: Entry) -> None:
         self._tell(
-            Told(JOB, entry.event, self._clock.now, seq=entry.seq, trace=f"{entry.seq}", id=entry.id, at=entry.at)
+            ReducerInput(
+                JOB, entry.event, self._clock.now, seq=entry.seq, trace=f"{entry.seq}", id=entry.id, at=entry.at
+            )
         )
 
-    def _on_pulse(self, pulse: WorkerPulse | NodePulse) -> None:
-        self._tell(Told(JOB, pulse, self._clock.now, at=self._broker.wall))
+    def _on_pulse(self, pulse: WorkerHeartbeat | NodeHeartbeat) -> None:
+        self._tell(ReducerInput(JOB, pulse, self._clock.now, at=self._broker.wall))
 
     def _on_notice(self, client_id: int, name: str) -> None:
-        self._tell(Told(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall))
+        self._tell(ReducerInput(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall))
 
     def _tick(self, life: int) -> None:
         if life != self._life:
             return
         self._clock.after(TICK, self._tick, life)
         if self.running:
-            self._tell(Told(JOB, Tick(), self._clock.now, at=self._broker.wall))
+            self._tell(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
 
     def _ring_alarm(self, life: int, when: float) -> None:
         if life == self._life and self._alarm == when:
             self._alarm = None
             if self.running:
-                self._tell(Told(JOB, Tick(), self._clock.now, at=self._broker.wall))
+                self._tell(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
 
-    def _absorb(self, told: Told) -> Decision[View]:
+    def _absorb(self, told: ReducerInput) -> Decision[View]:
         before = self.view.record.generation
         decision = self._reducer(self.view, told)
         self.view = decision.state
@@ -143,7 +147,7 @@ class Hub:
             self.worlds.append(self.view.record.generation)
         return decision
 
-    def _tell(self, told: Told) -> None:
+    def _tell(self, told: ReducerInput) -> None:
         decision = self._absorb(told)
         if decision.wake is not None:
             when = self._clock.now + decision.wake
@@ -182,11 +186,11 @@ class Hub:
         self._publishing = (out, post)
         self._clock.after(deadline, self._give_up, life, out, kind, post)
 
-    def _give_up(self, life: int, out: Out, kind: str, post: Post) -> None:
+    def _give_up(self, life: int, out: Publication, kind: str, post: Post) -> None:
         if life == self._life and self._link.withdraw(post):
             self._published(out, kind)
 
-    def _published(self, out: Out, kind: str) -> None:
+    def _published(self, out: Publication, kind: str) -> None:
         self._under_way.discard((kind, out.id))
         self._publishing = None
         self._publish()
@@ -210,7 +214,7 @@ class Hub:
         out = dial.failed(JOB, self.name, error, refused=refused, unique=f"{self.name}/{self._dials}")
         self._clock.after(0.004 if refused else DIAL_TIMEOUT, self._found, life, dial, out)
 
-    def _found(self, life: int, dial: Dial, out: Out) -> None:
+    def _found(self, life: int, dial: Dial, out: Publication) -> None:
         if life == self._life:
             self._pending.discard(dial)
             self._link.post(out.event, out.id)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Literal, Protocol, TypeAlias
 
 from reknit.config.discovery.address import Address
-from reknit.events import AgentJoined, NodePulse, WorkerDying, WorkerExited, WorkerStarted, heartbeats
+from reknit.events import AgentJoined, NodeHeartbeat, WorkerDying, WorkerExited, WorkerStarted, heartbeats
 from reknit.gossip.gossip import Gossip
 from reknit.gossip.happening import Happening
 from reknit.gossip.identity import Self
@@ -221,7 +221,7 @@ class Node:
         if self._link is None or gossip is None:
             return
         told = gossip.report()
-        self._link.pulse(NodePulse(node=self.name, **(told if self._cluster.tells_rtt else told | {"rtt": {}})))
+        self._link.pulse(NodeHeartbeat(node=self.name, **(told if self._cluster.tells_rtt else told | {"rtt": {}})))
 
     # -------------------------------------------------------------------------------------------------------- gossip
 

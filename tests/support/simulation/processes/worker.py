@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from typing import Literal, Protocol
 
-from reknit.events import RingBroken, Terms, WorkerCaughtUp, WorkerPulse, WorkerRegistered, WorldChanged
+from reknit.events import RingBroken, Terms, WorkerCaughtUp, WorkerHeartbeat, WorkerRegistered, WorldChanged
 from support.simulation.clock import Clock
 
 from .broker import Broker
@@ -162,7 +162,7 @@ class Worker:
             return
         phase, in_phase = self._phase()
         step = self._training.step
-        pulse = WorkerPulse(
+        pulse = WorkerHeartbeat(
             worker=self.name,
             incarnation=self.incarnation,
             generation=self._world.generation if self._world is not None else 0,
