@@ -1,6 +1,6 @@
 """The roll call's decision: a pure function of everybody's entry, computed alike by every member of a new ring.
 
-Facts it rests on (docs/architecture.md, «Results kept»): live members that are *current* hold the result of step F, the
+Facts it rests on (docs/design/ring-worker.md): live members that are *current* hold the result of step F, the
 furthest anywhere, or lack exactly that one; slots that a survivor owned in the step in flight stay with it.
 """
 

@@ -3,7 +3,7 @@
 Signals and deaths take nodes away, never the run: it is over when its last step is committed, when it fails, or when
 somebody gives it up. Until then the same command goes on with it, from its newest checkpoint. So whoever comes needs
 the log alone to know what to do: begin a run, take part in one, or hear that it came too late. The whole table is in
-docs/architecture.md.
+docs/design/services.md.
 
 Only ring mode continues an interrupted run under the same ID. In the other modes, a new run replaces a run that all
 launchers have left. The module `resume` decides from which checkpoints a new run starts.

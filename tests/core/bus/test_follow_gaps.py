@@ -12,6 +12,7 @@ from nats.aio.msg import Msg
 
 from reknit.bus import follow as follow_module
 from reknit.bus.connection import Connection, Listener, RequestError
+from reknit.bus.event_log import EventLog
 from reknit.bus.follow import Follow
 from reknit.bus.jetstream import Stored
 from support.buses import until

@@ -2,7 +2,7 @@
 
 Sections: `f4` values (gradients of fp32, bf16, fp16 and complex64 parameters, buffers) and then counts (slots in which
 a parameter had a gradient, slots in which a buffer changed); `f8` values (fp64 likewise) and then [samples that took
-part, loss x samples, samples]; `raw` bytes of buffers that are slot 0's. See docs/architecture.md, «Flat layout».
+part, loss x samples, samples]; `raw` bytes of buffers that are slot 0's. See docs/design/ring-worker.md.
 """
 
 from __future__ import annotations
