@@ -70,7 +70,7 @@ $(TENSORFLOW)/.ready: | $(READY)
 	@touch $@
 
 test-tensorflow: setup $(TENSORFLOW)/.ready  ## Install tensorflow-cpu under build/ and test --tf-config with it
-	TENSORFLOW_PYTHON="$(CURDIR)/$(TENSORFLOW)/bin/python" $(BIN)/pytest -m slow tests/restart/test_tensorflow.py
+	TENSORFLOW_PYTHON="$(CURDIR)/$(TENSORFLOW)/bin/python" $(BIN)/pytest -m slow tests/e2e/restart/test_tensorflow.py
 
 lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/ruff check

@@ -1,7 +1,7 @@
 """What it costs those who train when Slurm takes a node or gives it back: `python bench/preemption.py --json`.
 
-Runs that scenario of tests/infra/test_slurm.py (it needs root and Slurm) and judges its gaps: how much longer than a
-usual step the longest one round each change of the world took. Exit status 1 if one is above 0.1 s.
+Runs that scenario of tests/e2e/infra/test_slurm.py, which needs root and Slurm. For each membership change, it measures
+how much longer the slowest step took than a normal one. The exit status is 1 if a difference exceeds 0.1 s.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from harness import machine
 
 LIMIT = 0.1
-TEST = "tests/infra/test_slurm.py::test_a_job_of_higher_priority_takes_a_node_and_gives_it_back"
+TEST = "tests/e2e/infra/test_slurm.py::test_a_job_of_higher_priority_takes_a_node_and_gives_it_back"
 
 
 def main() -> int:

@@ -4,8 +4,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hypothesis import settings
 
+from reknit.config.child_process_env import Endpoint
+from support.buses import Broker
 from support.launchers import Place
+
+# A deadline would make the results depend on the load of the machine.
+settings.register_profile("no deadline", deadline=None)
+settings.load_profile("no deadline")
 
 
 @pytest.fixture
@@ -16,3 +23,17 @@ def place(tmp_path: Path) -> Iterator[Place]:
         yield made
     finally:
         made.clean()
+
+
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[Broker]:
+    """A running nats-server for one test."""
+    broker = Broker(tmp_path / "broker")
+    broker.start()
+    yield broker
+    broker.stop()
+
+
+@pytest.fixture
+def endpoint(broker: Broker) -> Endpoint:
+    return broker.endpoint

@@ -32,7 +32,7 @@ def draining_nodes() -> set[str]:
     """Return the IDs of the nodes that Ray is draining.
 
     This is the only use of Ray's private API, which has no public equivalent. The `ray` extra in pyproject.toml limits
-    Ray's version for that reason. Run tests/infra/test_ray.py before raising the limit.
+    Ray's version for that reason. Run tests/e2e/infra/test_ray.py before raising the limit.
     """
     return set(ray._private.state.state.get_draining_nodes())  # noqa: SLF001
 

@@ -1,7 +1,7 @@
 """One sample of each event and heartbeat type.
 
-tests/core/corpus holds the encoded samples of the stable events. `python tests/support/samples.py` writes the missing
-files. Never rewrite a file after a release: it represents the events in existing logs.
+tests/support/corpus holds the encoded samples of the stable events. `python tests/support/samples.py` writes the
+missing files. Never rewrite a file after a release: it represents the events in existing logs.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 from reknit import events
 from reknit.runtime import msgpack_codec
 
-CORPUS = Path(__file__).parents[1] / "core" / "corpus"
+CORPUS = Path(__file__).with_name("corpus")
 
 _TERMS = events.Terms(
     slots=8,

@@ -102,7 +102,7 @@ STABLE_EVENTS: tuple[type[Event], ...] = (
 """The events that external subscribers may rely on.
 
 Their tags never change, their fields are never removed, renamed or given another type, and a new field has a default.
-tests/core/events/test_wire_format.py checks this against stored bytes.
+tests/unit/events/test_wire_format.py checks this against stored bytes.
 """
 
 

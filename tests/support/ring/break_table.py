@@ -27,15 +27,15 @@ class Row:
 
 
 def _moments(test: str) -> str:
-    return f"breaks/test_moments.py::{test}"
+    return f"integration/faults/test_moments.py::{test}"
 
 
 def _hosts(test: str) -> str:
-    return f"breaks/test_hosts.py::{test}"
+    return f"e2e/faults/test_hosts.py::{test}"
 
 
 def _away(test: str) -> str:
-    return f"breaks/test_broker_away.py::{test}"
+    return f"e2e/faults/test_broker_away.py::{test}"
 
 
 ROWS = (
@@ -51,7 +51,7 @@ ROWS = (
         "as one",
         "0.2 to 0.4 s",
         "one change of the world; who is left computes everything",
-        ("breaks/test_several.py::test_at_some_messages", _hosts("test_killed_workers")),
+        ("integration/faults/test_several.py::test_at_some_messages", _hosts("test_killed_workers")),
     ),
     Row(
         "a whole node is killed",
@@ -89,7 +89,7 @@ ROWS = (
         "the kernel's word through the agent, and silence",
         "1.4 to 2 s",
         "left out; what it still had to send counts for nothing; it comes back by itself",
-        (_hosts("test_who_is_frozen"), "breaks/test_first_world.py::test_one_is_lost"),
+        (_hosts("test_who_is_frozen"), "e2e/faults/test_first_world.py::test_one_is_lost"),
     ),
     Row(
         "a connection is reset while both ends live",
@@ -139,7 +139,7 @@ ROWS = (
         "10 s without the end of a hello",
         "as soon as a world without it comes",
         "its neighbour reports it; a newer world ends the waiting within 50 ms",
-        ("breaks/test_strangers.py::test_a_stranger_in_a_members_place",),
+        ("integration/faults/test_strangers.py::test_a_stranger_in_a_members_place",),
     ),
     Row(
         "garbage, old hellos, frames of other worlds, steps or pieces",
@@ -147,8 +147,8 @@ ROWS = (
         "0.2 to 0.5 s",
         "refused at the port; on a link in use they break it, and count for nothing",
         (
-            "breaks/test_strangers.py::test_garbage_and_old_hellos",
-            "breaks/test_strangers.py::test_what_does_not_belong",
+            "integration/faults/test_strangers.py::test_garbage_and_old_hellos",
+            "integration/faults/test_strangers.py::test_what_does_not_belong",
             _hosts("test_garbage_at_every_port"),
         ),
     ),
@@ -171,7 +171,7 @@ ROWS = (
         "by the last lap",
         "no pause",
         "all leave well; a death in the last lap is mended as any other",
-        ("breaks/test_end.py::test_who_has_finished", _moments("test_at_every_message")),
+        ("e2e/faults/test_end.py::test_who_has_finished", _moments("test_at_every_message")),
     ),
 )
 

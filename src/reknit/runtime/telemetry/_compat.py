@@ -1,7 +1,7 @@
 """Every use of OpenTelemetry's internals.
 
 pyproject.toml limits the OTLP exporters to the versions that this module was tested with. Before raising that limit,
-run tests/core/telemetry.
+run tests/integration/runtime.
 """
 
 from __future__ import annotations

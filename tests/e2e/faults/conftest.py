@@ -1,0 +1,1 @@
+from support.fixtures.hosts import run, stage  # noqa: F401

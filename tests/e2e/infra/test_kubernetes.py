@@ -1,0 +1,117 @@
+"""The files of infra/kubernetes and the provider, under a real API server with its controllers."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from reknit.events import JobSubmitted
+from reknit.services.monitor.providers import kubernetes as provider
+from reknit.services.monitor.providers.provider import Wanted
+from support.agents import until
+from support.launchers import Place
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.servers.kubernetes import SPACE, Kubernetes, cluster, is_ready
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+INFRA = Path(__file__).parents[3] / "infra"
+JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
+
+
+@pytest.fixture
+def kube(place: Place) -> Iterator[Kubernetes]:
+    place.script("train.py", SCRIPT)
+    (place.folder / "steps").mkdir()
+    with cluster(place) as made:
+        made.kubectl("create", "namespace", "reknit")
+        passwords = ("--from-literal=password=p1", "--from-literal=system-password=p2")
+        made.kubectl("create", "secret", "generic", "reknit-nats", *passwords)
+        made.kubectl("create", "secret", "generic", "digits-secret", "--from-literal=secret=s")
+        yield made
+
+
+def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> Notes:
+    """What `kubectl apply -k infra` does, with a script that notes its steps."""
+    documents = list(yaml.safe_load_all(kube.kubectl("kustomize", INFRA)))
+    job = job or next(d for d in documents if d["kind"] == "Job")
+    args = job["spec"]["template"]["spec"]["containers"][0]["args"]
+    args[-2:] = ["--last-call=120", "train.py", "steps", "0.1", str(epochs), "-1"]
+    kube.kubectl("apply", "-f-", given=yaml.safe_dump_all([*(d for d in documents if d["kind"] != "Job"), job]))
+    return Notes(kube.folder / "steps")
+
+
+def completes(kube: Kubernetes, notes: Notes) -> None:
+    (kube.folder / "steps" / "go").touch()
+    kube.kubectl("wait", "--for=condition=Complete", "job", "--all", "--timeout=240s")
+    all_calm(notes, kube.folder)
+
+
+def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernetes, place: Place) -> None:
+    notes = apply(kube, 100)
+    together(notes, 4)
+    kube.kubectl("apply", "-f", INFRA / "kubernetes" / "scaling.yaml")
+    shutil.copy(kube.folder / "certs" / "apiserver.crt", kube.folder / "ca.crt")
+    (kube.folder / "namespace").write_text("reknit")
+
+    def scale(what: str, nodes: int, account: str = "monitor") -> None:
+        (kube.folder / "token").write_text(kube.kubectl("create", "token", account))
+        wanted = Wanted("digits", nodes, (), JobSubmitted(run="r", script="s"))
+        asyncio.run(provider.Kubernetes(f"{what}@{kube.server}", kube.folder).provide(wanted))
+
+    def evict(pod: dict[str, Any]) -> int:
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod["metadata"]["name"]}}
+        return kube.api.post(f"{SPACE}/pods/{pod['metadata']['name']}/eviction", json=eviction).status_code
+
+    with pytest.raises(OSError, match="403"):
+        scale("job/{job}", 3, "default")
+    scale("statefulset/nats", 1)
+    scale("job/{job}", 3)
+    together(notes, 3)
+    kube.kubectl("wait", "--for=jsonpath={.status.currentHealthy}=3", "pdb/digits", "--timeout=120s")
+    first, second, _ = filter(is_ready, kube.pods("app=digits"))
+    assert (evict(first), evict(second)) == (201, 429)
+    together(notes, 2)
+    together(notes, 3)
+    assert not kube.api.get(f"{JOBS}/digits").json()["status"].get("failed"), "an eviction is no failure"
+    log = ("--job=digits", f"--nats=nats://reknit:p1@127.0.0.1:{kube.nats}")
+    assert [(w["planned"], len(w["members"])) for w in place.json("status", "--membership", "--history", *log)][
+        -3:
+    ] == [
+        (True, 3),
+        (True, 2),
+        (True, 3),
+    ]
+    kube.kubectl("scale", "statefulset/nats", "--replicas=0")
+    until(lambda: not kube.pods("app=nats"), "no broker")
+    together(notes, 3)
+    assert all(kube.answers(f"http://{second['status']['podIP']}:8081/{path}") for path in ("livez", "readyz"))
+    scale("statefulset/nats", 1)
+    completes(kube, notes)
+    assert place.json("ledger", "verify", *log)["ok"]
+
+
+def test_the_job_that_kubeflow_makes_of_the_runtime_trains(kube: Kubernetes) -> None:
+    """Without Kubeflow's controllers: what they add to the template is added here."""
+    runtime, wish = yaml.safe_load_all((INFRA / "kubernetes" / "trainjob.yaml").read_text())
+    trainer, spec = (
+        wish["spec"]["trainer"],
+        runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"],
+    )
+    spec |= {"completionMode": "Indexed", "completions": trainer["numNodes"], "parallelism": trainer["numNodes"]}
+    spec["template"]["metadata"] = {"labels": {"jobset.sigs.k8s.io/jobset-name": wish["metadata"]["name"]}}
+    (container,) = spec["template"]["spec"]["containers"]
+    told = {"NNODES": trainer["numNodes"], "NPROC_PER_NODE": 2, "MASTER_ADDR": "nowhere", "MASTER_PORT": 29500}
+    index = {"fieldRef": {"fieldPath": "metadata.labels['batch.kubernetes.io/job-completion-index']"}}
+    container["env"] += [{"name": f"PET_{name}", "value": str(value)} for name, value in told.items()]
+    container["env"] += [{"name": "PET_NODE_RANK", "valueFrom": index}]
+    container["args"] = trainer["args"]
+    notes = apply(kube, 10, {"apiVersion": "batch/v1", "kind": "Job", "metadata": wish["metadata"], "spec": spec})
+    assert together(notes, 4) == {"node-0-0", "node-0-1", "node-1-0", "node-1-1"}
+    completes(kube, notes)

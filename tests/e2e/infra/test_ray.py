@@ -1,0 +1,135 @@
+"""infra/ray on a real Ray whose own autoscaler starts the nodes, as processes, in a network namespace."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from support.agents import until
+from support.launchers import Command, Place
+from support.runs.hosts import Hosts, NoHosts
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
+RAY = Path(sys.executable).with_name("ray")
+MEMORY = 80 << 20
+CONFIG = {
+    "cluster_name": "test",
+    "max_workers": 6,  # those that were lost still count
+    "provider": {
+        "type": "fake_multinode",
+        "use_node_id_as_ip": True,
+        "disable_node_updaters": True,
+        "disable_launch_config_check": True,
+    },
+    "head_node_type": "ray.head.default",
+    "available_node_types": {
+        "ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
+        "worker": {"resources": {"CPU": 1, "object_store_memory": MEMORY}, "node_config": {}, "max_workers": 6},
+    },
+    "upscaling_speed": 10,
+    "idle_timeout_minutes": 5,
+    "auth": {},
+    "file_mounts": {},
+    "cluster_synced_files": [],
+    **{f"{what}_commands": [] for what in ("initialization", "setup", "head_setup", "worker_setup")},
+    **{f"{who}_start_ray_commands": [] for who in ("head", "worker")},
+}
+Start = Callable[..., Command]
+
+
+@pytest.fixture
+def start(place: Place) -> Iterator[Start]:
+    """Starts a command on the head, which has no CPU to give."""
+    if importlib.util.find_spec("ray") is None:
+        pytest.skip("needs: pip install ray")
+    try:
+        with Hosts() as hosts, tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as folder:
+            head = hosts.add("head")
+            hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray finds its address by that
+            env = place.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+            env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
+            env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
+
+            def command(*words: object) -> Command:
+                return Command(place, [*head.wrap, *map(str, words)], env, subprocess.PIPE)
+
+            place.script("train.py", SCRIPT)
+            (place.folder / "steps").mkdir()
+            flags = ["--num-cpus=0", "--disable-usage-stats", f"--object-store-memory={MEMORY}"]
+            config = place.script("ray.yaml", json.dumps(CONFIG))
+            up = command(RAY, "start", "--head", "--include-dashboard=false", f"--autoscaling-config={config}", *flags)
+            try:
+                assert up.wait(120) == 0, up.shown
+                yield command
+            finally:
+                place.clean()
+                for log in Path(folder).glob("ray/session_latest/logs/monitor.log"):  # shown if the test has failed
+                    print(log.read_text()[-3000:])
+    except NoHosts as error:
+        pytest.skip(str(error))
+
+
+def train(start: Start, epochs: int) -> Command:
+    run = ["--last-call=120", "train.py", "steps", 0.15, epochs, -1]
+    return start(sys.executable, PROGRAM, "--job=t", "--nnodes=1:2", "--", *run)
+
+
+def raylet(notes: Notes, worker: str) -> psutil.Process:
+    pid = next(s.pid for s in notes.read() if s.worker == worker)
+    return next(parent for parent in psutil.Process(pid).parents() if parent.name() == "raylet")
+
+
+def test_the_autoscaler_gives_nodes_also_for_one_that_is_drained_or_lost(start: Start, place: Place) -> None:
+    notes, driver = Notes(place.folder / "steps"), train(start, 40)
+    try:
+        drained, lost = together(notes, 2)
+        (node,) = (word.partition("=")[2] for word in raylet(notes, drained).cmdline() if word.startswith("--node_id"))
+        why = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=test", "--deadline-remaining-seconds=120"]
+        assert start(RAY, "drain-node", f"--node-id={node}", *why).wait() == 0
+        assert together(notes, 1) == {lost}
+        together(notes, 2)
+        home = f"REKNIT_HOME={place.home}/ray/t"
+        worlds = start("env", home, sys.executable, "-m", "reknit", "status", "--membership", "--history", "--json")
+        assert worlds.wait() == 0, worlds.shown
+        assert [w["planned"] for w in json.loads("".join(worlds.out))][-2:] == [True, True]
+        machine = raylet(notes, lost)
+        for process in (machine, *machine.children(recursive=True)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        together(notes, 1)
+        assert not together(notes, 2) & {drained, lost}
+        (place.folder / "steps" / "go").touch()
+        assert driver.wait(180) == 0
+    finally:
+        print(driver.shown)
+    all_calm(notes, place.folder)
+
+
+def test_all_ends_with_the_program_and_the_same_command_goes_on(start: Start, place: Place) -> None:
+    place.call("secure", "init")
+    notes = Notes(place.folder / "steps")
+    for number, code in ((signal.SIGTERM, 143), (signal.SIGKILL, -9)):
+        before, driver = {s.step for s in notes.read()}, train(start, 100)
+        try:
+            workers = together(notes, 2)
+            assert min(s.step for s in notes.read() if s.worker in workers) == len(before)
+            assert (place.home / "ray/t/secure/keys/ray.json").exists()
+            driver.signal(number)
+            assert driver.wait(120) == code
+            until(lambda: not any(map(place.pids, ("reknit ", "reknit.", "nats-server"))), "nothing is left", 120)
+        finally:
+            print(driver.shown)

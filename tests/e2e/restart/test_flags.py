@@ -1,0 +1,173 @@
+"""torchrun's flags on a single node, with real processes and with torchrun as the reference."""
+
+from __future__ import annotations
+
+import json
+import py_compile
+import re
+import signal
+import socket
+import subprocess
+import sys
+import zipapp
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.launchers import REKNIT, WITHOUT_TORCH, Command, Place
+
+REPORT = """
+import json, os, sys
+rank = os.environ["RANK"]
+with open(f"report-{rank}.json", "w") as file:
+    json.dump({"argv": sys.argv, "env": dict(os.environ)}, file)
+os.write(1, f"apple {rank}\\npear {rank}\\n".encode())
+os.write(2, f"plum {rank}\\n".encode())
+"""
+WAIT_FOR_SIGNALS = """
+import os, signal
+signals = {signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT}
+reader, writer = os.pipe()
+os.set_blocking(writer, False)
+signal.set_wakeup_fd(writer)
+for number in signals:
+    signal.signal(number, lambda *_: None)
+print("rank is ready", flush=True)
+while True:
+    name = signal.Signals(os.read(reader, 1)[0]).name
+    print("rank received", name, flush=True)
+    if name == os.environ["LAST_SIGNAL"]:
+        break
+"""
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+
+
+@pytest.fixture(autouse=True)
+def _without_torch(place: Place) -> None:
+    place.env |= WITHOUT_TORCH
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[tuple[Path, Command]]]:
+    """Run one command with many flags under torchrun and under reknit. Yield the directory and output of each."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    argv = (
+        f"--nproc_per_node=3 --master-port {port} --rdzv-id my.id --max-restarts 2 --log-dir logs -t 0:3,1:3 -r 2:1 "
+        "--local-ranks-filter 0,2 --duplicate-stdout-filters apple --duplicate-stderr-filters plum --role trainer "
+        "./report.py --tee x ${local_rank}"
+    ).split()
+    places, results = [Place(tmp_path_factory.mktemp(name)) for name in ("torchrun", "reknit")], []
+    try:
+        for place, launcher in zip(places, (TORCHRUN, [*REKNIT, "run"]), strict=True):
+            place.script("report.py", REPORT)
+            place.env.pop("OMP_NUM_THREADS", None)
+            command = Command(place, [*launcher, *argv], place.env | WITHOUT_TORCH, subprocess.PIPE)
+            assert command.wait() == 0, command.shown
+            results.append((place.folder, command))
+        yield results
+    finally:
+        for place in places:
+            place.clean()
+
+
+def report(directory: Path, rank: int = 0) -> Any:
+    return json.loads((directory / f"report-{rank}.json").read_text())
+
+
+def test_environment_and_argv_match_torchrun(runs: list[tuple[Path, Command]]) -> None:
+    table = (Path(__file__).parents[3] / "docs/torchrun-flags.md").read_text()
+    inherited = Place(Path()).env.keys() | WITHOUT_TORCH.keys()
+    differ = {"TORCHELASTIC_ERROR_FILE"}
+    for rank in range(3):
+        expected, actual = (report(directory, rank) for directory, _ in runs)
+        assert actual["argv"] == expected["argv"]
+        names = expected["env"].keys() - inherited | {"OMP_NUM_THREADS"}
+        assert {name for name in names if f"`{name}`" not in table or name not in actual["env"]} == set()
+        assert {n: actual["env"][n] for n in names - differ} == {n: expected["env"][n] for n in names - differ}
+        assert actual["env"]["TORCHELASTIC_ERROR_FILE"].endswith(f"/attempt_0/{rank}/error.json")
+
+
+def test_log_files_and_console_match_torchrun(runs: list[tuple[Path, Command]]) -> None:
+    def observed(directory: Path, command: Command) -> tuple[object, ...]:
+        (logs,) = (directory / "logs").glob("my.id_*")
+        files = {str(f.relative_to(logs)): sorted(f.read_text().splitlines()) for f in logs.rglob("*") if f.is_file()}
+        return files, sorted(command.out), sorted(line for line in command.err if re.search(r"plum \d", line))
+
+    expected, actual = (observed(*run) for run in runs)
+    assert actual == expected
+
+
+@pytest.mark.parametrize("target", ["-m app", "app", "app.pyz", "app.pyc", "--run-path --no-python app/__main__.py"])
+def test_modules_directories_archives_and_bytecode_run(place: Place, target: str) -> None:
+    (place.folder / "app").mkdir()
+    source = place.script("app/__main__.py", "print(__name__)")
+    zipapp.create_archive(source.parent, place.folder / "app.pyz")
+    py_compile.compile(str(source), str(place.folder / "app.pyc"))
+    assert place.call("run", *target.split()).out == ["__main__"]
+
+
+def test_no_python_runs_program_from_path_with_pet_variables(place: Place) -> None:
+    env = place.env | {"PET_NO_PYTHON": "1", "PET_STANDALONE": "1", "PET_NPROC_PER_NODE": "2", "PET_RDZV_ID": "unused"}
+    run = place.call("run", "sh", "-c", "echo $RANK $WORLD_SIZE $TORCHELASTIC_RUN_ID", env=env)
+    assert sorted(line[:3] for line in run.out) == ["0 2", "1 2"]
+    assert "unused" not in run.out[0]
+
+
+def test_nproc_per_node_auto_matches_torch(place: Place) -> None:
+    from torch.distributed.run import determine_local_world_size
+
+    run = place.call("run", "--nproc-per-node", "auto", "--no-python", "true")
+    assert f": {determine_local_world_size('auto')} worker" in run.shown
+
+
+def test_max_restarts_allows_repeated_failures(place: Place) -> None:
+    script = "echo $TORCHELASTIC_RESTART_COUNT; exit 3"
+    assert place.call("run", "--max-restarts", "3", "--no-python", "sh", "-c", script, code=1).out == list("0123")
+
+
+def test_rank_uses_the_launchers_standard_streams(place: Place) -> None:
+    place.script("echo.py", "print(input().upper(), end='')")
+    result = subprocess.run(
+        [*REKNIT, "run", "echo.py"], input=b"text\n", capture_output=True, cwd=place.folder, env=place.env, check=True
+    )
+    assert result.stdout == b"TEXT"
+
+
+def start_waiting(place: Place, *flags: str, last: str, wrap: tuple[str, ...] = ()) -> Command:
+    place.script("wait.py", WAIT_FOR_SIGNALS)
+    run = place.start("run", *flags, "wait.py", env=place.env | {"LAST_SIGNAL": last}, wrap=wrap)
+    run.until("rank is ready")
+    return run
+
+
+@pytest.mark.parametrize(
+    ("name", "flags"), [("SIGINT", ()), ("SIGHUP", ()), ("SIGQUIT", ()), ("SIGUSR1", ("--signals-to-handle=SIGUSR1",))]
+)
+def test_stop_signal_is_forwarded_and_stops_the_job(place: Place, name: str, flags: tuple[str, ...]) -> None:
+    run = start_waiting(place, *flags, last=name, wrap=("env", "--default-signal"))
+    run.signal(signal.Signals[name])
+    assert run.wait() == 128 + signal.Signals[name], run.shown
+    assert run.out == ["rank is ready", f"rank received {name}"]
+    assert "checkpoint" not in run.shown
+    place.nothing_left()
+
+
+def test_user_signals_and_ignored_sighup_do_not_stop_the_job(place: Place) -> None:
+    run = start_waiting(place, last="SIGUSR2", wrap=("nohup",))
+    run.signal(signal.SIGHUP)
+    run.signal(signal.SIGUSR1)
+    run.until("rank received SIGUSR1")
+    run.signal(signal.SIGUSR2)
+    assert run.wait() == 0, run.shown
+    assert run.out == ["rank is ready", "rank received SIGUSR1", "rank received SIGUSR2"]
+
+
+def test_single_node_jobs_with_the_same_rdzv_id_are_independent(place: Place) -> None:
+    flags = ("--rdzv-id", "same", "--rdzv-backend", "c10d", "--rdzv-endpoint", "localhost:0")
+    first = start_waiting(place, *flags, last="SIGTERM")
+    assert place.call("run", *flags, "--no-python", "printenv", "TORCHELASTIC_RUN_ID").out == ["same"]
+    first.signal(signal.SIGTERM)
+    assert first.wait() == 128 + signal.SIGTERM

@@ -1,0 +1,42 @@
+"""TensorFlow's MultiWorkerMirroredStrategy under `reknit run --tf-config`.
+
+`make test-tensorflow` installs TensorFlow into a separate environment and sets TENSORFLOW_PYTHON to its interpreter.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.launchers import Place
+
+SCRIPT = Path(__file__).parents[2] / "support" / "torchrun_scripts" / "tensorflow_mirrored.py"
+PYTHON = os.environ.get("TENSORFLOW_PYTHON", "")
+TIMEOUT = 300.0
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(2 * TIMEOUT),
+    pytest.mark.skipif(not PYTHON, reason="needs TensorFlow: run `make test-tensorflow`, or set TENSORFLOW_PYTHON"),
+]
+
+
+def train(place: Place, job: str, **variables: str) -> list[dict[str, Any]]:
+    """Train with two ranks and return the result of each rank."""
+    env = place.env | {"PYTHON_EXEC": PYTHON, "CHECKPOINT": f"{job}.json"} | variables
+    run = place.call("run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env, within=TIMEOUT)
+    return [json.loads(line.removeprefix("RESULT ")) for line in run.out if line.startswith("RESULT ")]
+
+
+def test_mirrored_strategy_has_same_result_when_rank_is_killed(place: Place) -> None:
+    baseline = train(place, "baseline")
+    expected = {"first_step": 0, "replicas": 2, "weights": baseline[0]["weights"]}
+    assert baseline == [expected] * 2
+    assert all(expected["weights"])
+
+    assert train(place, "killed", KILL_AT="25") == [expected | {"first_step": 20}] * 2
+    place.nothing_left()

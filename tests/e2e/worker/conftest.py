@@ -1,0 +1,1 @@
+from support.fixtures.worker import endpoint, one_thread  # noqa: F401

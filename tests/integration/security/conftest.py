@@ -1,0 +1,1 @@
+from support.fixtures.security import broker, keys  # noqa: F401

@@ -1,0 +1,1 @@
+from support.fixtures.agent import endpoint, make_agent  # noqa: F401

@@ -1,0 +1,1 @@
+from support.fixtures.worker import one_thread  # noqa: F401
