@@ -127,6 +127,10 @@ class Exchange(SharedState):
         """This worker's state is not the run's: it must learn anew, and the ring be linked anew for that."""
         with self.cv:
             self.weights.stray, self.weights.why, self.weights.spoilt = wrong, why, True
+            if wrong.what == "weights":
+                # No vote classifies this mismatch. If it recurs after a resync, the worker must be evicted eventually.
+                self.weights.strays += 1
+                self.weights.otherwise += self.weights.strays > 1
             self.current = self.whole = False
             self.learning = True
             self.cv.notify_all()

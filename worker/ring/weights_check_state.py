@@ -25,6 +25,7 @@ class Held:
     stray: Wrong | None = None  # in what this worker is known to be wrong, None if it is not
     why: str = ""  # the same in words
     spoilt: bool = False  # they are known to have been wrong, and no state was received since
+    strays: int = 0  # How often this worker has found by itself that its weights differ from the agreed ones.
     otherwise: int = 0  # how often this worker's script has changed them otherwise than the others'
 
     def of(self, step: int) -> int:

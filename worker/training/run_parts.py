@@ -30,6 +30,7 @@ from reknit.worker.ring.thread_exchange import Exchange
 from reknit.worker.state.tracked import ROUNDS, Tracked
 
 from . import untracked_state
+from .checkpoint import initial_weights
 from .current_state import Replica
 from .evaluation.evaluation import Evaluations, Measure, Place
 from .evaluation.hang_watchdog import end_process
@@ -94,6 +95,9 @@ class Parts:
         tracked.begin()
         if context.init_from and (modules := untracked_state.untracked_modules(tracked, seen)):
             say(f"--init-from does not change modules that are not tracked: {', '.join(modules)}")
+        if context.init_from:
+            initial_weights.reject_tracked_copies(tracked)
+        self._untracked = untracked_state.UntrackedVariables(seen, tracked)
         self._flat = Flat(tracked, slots=self.course.slots, cached=self.course.slots + 8)
         transport = Choice(context.transport, [p for _, p in tracked.trained()])
         self.shared = Exchange(context, outlet, self.course, transport.fitting(self._flat.shape))
@@ -112,7 +116,7 @@ class Parts:
             self._flat,
             chaos=self._chaos,
             say=self._say_once,
-            script=lambda: position_bytes(batches),
+            script=self._script_bytes,
             ledger=lambda: self._engine.ledger,
             restored=self._restored,
         )
@@ -295,6 +299,11 @@ class Parts:
             return None
         last = self._bus.call(lambda bus: bus.last(self.context.job, CheckpointRestored))
         return last.event if last is not None and isinstance(last.event, CheckpointRestored) else None
+
+    def _script_bytes(self) -> bytes:
+        """Return the `script` field of a snapshot or checkpoint."""
+        variables = untracked_state.script_variables(sys._getframe())  # noqa: SLF001
+        return position_bytes(self.batches, self._untracked.check(variables))
 
     def _say_once(self, text: str) -> None:
         """What all workers find alike is said by the first of them."""

@@ -63,7 +63,6 @@ class Step:
         self.generation = 0
         self.passes = 0
         self.broken = False
-        self.given = 0
         self._loss: float | None = None
         self._taken = False
         self._bare = 0
@@ -225,7 +224,6 @@ class Step:
     def begin_slot(self, size: int, doubt: str = "") -> None:
         """A micro-batch of so many samples is handed to the script; `doubt`: to be said if it counts on that."""
         self._doubt = doubt
-        self.given += 1
         self._slot = MicroBatch(size)
 
     def end_slot(self) -> Said:

@@ -39,8 +39,8 @@ from .exception_listener import ErrorListener
 from .leave_loop import Ending
 from .run_parts import Parts
 from .step_api import Step
-from .stream_position_state import position_bytes, take_position
-from .untracked_state import UntrackedVariables, is_check_due, script_variables, warn_not_restored
+from .stream_position_state import take_position
+from .untracked_state import UntrackedVariables, is_check_due, script_variables
 
 
 def _script_variables() -> dict[str, Any]:
@@ -51,7 +51,6 @@ class Run(Parts):
     """The loop over the steps, as the main thread goes through it."""
 
     _brought: StateCopy | None = None  # a state that was received before the script had begun the step
-    _untracked: UntrackedVariables  # Set when the script asks for its first step.
 
     @functools.cached_property
     def ending(self) -> Ending:
@@ -68,7 +67,8 @@ class Run(Parts):
         if not isinstance(entered, Begin):
             raise AssertionError(f"a run begins with {entered}")  # noqa: TRY004 - a bug here, not a wrong argument
         slots = self.slots
-        slots.step = shared.since = self._untracked.first_step = entered.step
+        slots.step = shared.since = entered.step
+        self._untracked.resumed(entered.step)
         looks, steps_done = 2, 0
         while slots.step < shared.total:
             sigterm.keep()
@@ -230,7 +230,7 @@ class Run(Parts):
 
     def _take_data(self, sent: bytes, step: int) -> None:
         """Restore the position in the data that came with the state before `step`."""
-        warn_not_restored(take_position(self.batches, sent, step))
+        self._untracked.resumed(step, take_position(self.batches, sent, step))
         if self.batches.over():
             self.shared.run_out(step)
 
@@ -258,7 +258,7 @@ class Run(Parts):
                         self._brought = copy
                     return Begin(copy.step)
                 case Copy(number):
-                    self.replica.copy_for_learners(number, self._engine.ledger, lambda: position_bytes(self.batches))
+                    self.replica.copy_for_learners(number, self._engine.ledger, self._script_bytes)
                 case Verify(number):
                     self.replica.verify(number)
                 case Compute() | Audit() | Apply() | Begin() | Done() as work:

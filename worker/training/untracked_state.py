@@ -12,7 +12,7 @@ import contextlib
 import enum
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from types import FrameType, SimpleNamespace
+from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -25,6 +25,7 @@ from reknit.runtime.errors import UsageError
 from reknit.runtime.wording import some
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class, variables, walk
+from reknit.worker.process.script_snapshot import is_the_users
 from reknit.worker.state.serializability_check import belongs
 from reknit.worker.state.tracked import Tracked
 
@@ -64,7 +65,7 @@ def check_optimizers(tracked: Tracked, script: Mapping[str, Any]) -> dict[str, t
     }
     foreign: dict[str, torch.Tensor] = {}
     missing: dict[str, str] = {}
-    for path, value in _named(script, 1):
+    for path, value in _named(script, 1, lambda one: not isinstance(one, ModuleType)):
         if not isinstance(value, torch.optim.Optimizer | LRScheduler | torch.amp.GradScaler):
             continue
         optimizer = getattr(value, "optimizer", value)
@@ -141,8 +142,9 @@ class ChangeDetector:
 class UntrackedVariables:
     """Names the untracked variables of a script that change between steps.
 
-    A worker that starts after step 0, because the run was resumed or the worker joined later, has the initial values of
-    these variables and prints a warning. Other workers only name them when they disagree with their peers.
+    A worker that skips steps, because the run was resumed or the worker received a peer's state, has outdated values of
+    these variables and prints a warning. Snapshots and checkpoints carry the names, so that the warning also covers a
+    variable that changed only in the skipped steps. Other workers name them only when they disagree with their peers.
 
     Args:
         script: The script's variables before the first step.
@@ -150,16 +152,29 @@ class UntrackedVariables:
     """
 
     def __init__(self, script: Mapping[str, Any], tracked: Tracked) -> None:
-        self.first_step = 0  # The step at which this worker started.
         self._detector = ChangeDetector(script, tracked)
+        self._resumed_step = 0
+        self._warned: set[str] = set()
 
-    def check(self, script: Mapping[str, Any]) -> None:
-        """Compare the script's current variables with their initial values."""
-        if (names := self._detector.compare(script)) and self.first_step > 0:
-            listed = some(names, MAX_NAMES)
+    def check(self, script: Mapping[str, Any]) -> list[str]:
+        """Compare the script's variables with their initial values, and return all that are known to change."""
+        names = self._detector.compare(script)
+        if self._resumed_step > 0:
+            self._warn(names)
+        return sorted({*self._detector.changed, *self._warned})
+
+    def resumed(self, step: int, changed: Collection[str] = ()) -> None:
+        """Record that the worker continues at `step`, with a state whose writer saw the variables `changed` change."""
+        self._resumed_step = step
+        self._warn([*changed, *self._detector.changed])
+
+    def _warn(self, names: Iterable[str]) -> None:
+        if new := sorted(set(names) - self._warned):
+            self._warned.update(new)
+            listed = some(new, MAX_NAMES)
             script_misuse.tell(
                 f"untracked {listed}",
-                f"this worker started at step {self.first_step} with the initial values of untracked variables that "
+                f"this worker continues at step {self._resumed_step} with outdated values of untracked variables that "
                 f"change between steps: {listed}. If the results depend on them, {TRACK_HINT}",
             )
 
@@ -174,12 +189,12 @@ def is_check_due(steps_done: int) -> bool:
 
 
 def warn_not_restored(names: Collection[str]) -> None:
-    """Warn that a checkpoint contains untracked values, which earlier versions of reknit saved automatically."""
+    """Warn that a checkpoint contains values that nothing in the script loads."""
     if names:
         listed = ", ".join(sorted(names))
         script_misuse.tell(
             f"not restored {listed}",
-            f"the checkpoint contains untracked values that this version of reknit does not restore: {listed}. "
+            f"the checkpoint contains values that are not restored: {listed}. "
             "They keep the values that the script gives them",
         )
 
@@ -198,6 +213,8 @@ def _outermost(paths: Collection[str]) -> list[str]:
 
 def _is_user_data(value: Any) -> bool:
     """Return whether the attributes or items of an object belong to the script, rather than to a library."""
+    if isinstance(value, FunctionType):  # Its closure can hold a counter.
+        return is_the_users(value.__code__.co_filename)
     return isinstance(value, (*_CONTAINERS, torch.nn.Module)) or is_user_class(type(value))
 
 

@@ -13,6 +13,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from reknit.worker.integrations.user_attributes import named_callbacks, state_keys
 from reknit.worker.state.tracked import Stateful
+from reknit.worker.training.untracked_state import warn_not_restored
 
 from . import _compat
 
@@ -58,8 +59,11 @@ class Progress:
             for name, value in attributes.items():  # As ``ExportableState.from_state`` does.
                 setattr(one, name, value)
         stateful = self._stateful()
-        for name, saved in state.get("stateful", {}).items():  # Checkpoints of earlier versions lack the key.
-            stateful[name].load_state_dict(saved)
+        saved = state.get("stateful", {})  # Checkpoints of earlier versions lack the key.
+        warn_not_restored(saved.keys() - stateful.keys())
+        for name, one in stateful.items():
+            if name in saved:
+                one.load_state_dict(saved[name])
         vars(trainer.control).update(state["control"])
 
     def _stateful(self) -> dict[str, Stateful]:

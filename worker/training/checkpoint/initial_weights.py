@@ -6,6 +6,7 @@ they get any state. The optimizer, schedules and counters stay as the script has
 
 from __future__ import annotations
 
+import collections
 from collections.abc import Iterable, Mapping
 
 import torch
@@ -15,6 +16,7 @@ from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match
 from reknit.runtime.errors import CheckpointError, StateError, UsageError
 from reknit.runtime.wording import some
+from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tracked import Tracked
 
 Tensors = Mapping[str, torch.Tensor]
@@ -76,6 +78,26 @@ def take(tracked: Tracked, path: str, digest: str) -> str:
     said += f"; so did {', '.join(copies)}, which were copies" if copies else ""
     kept = [name for name in models if name not in loaded and name not in copies]
     return said + (f"; {', '.join(kept)} began as built: the file has nothing under that name" if kept else "")
+
+
+def reject_tracked_copies(tracked: Tracked) -> None:
+    """Reject copies of the weights in tracked objects other than modules, which `take` would leave unchanged.
+
+    Raises:
+        UsageError: If such an object, for example an optimizer with master weights, holds a copy of a parameter.
+    """
+    weights = collections.defaultdict(list)
+    for name, parameter in tracked.parameters():
+        # A constant tensor, such as a zero bias, can equal other state without being its source.
+        if parameter.numel() > 1 and (parameter != parameter.reshape(-1)[0]).any():
+            weights[parameter.shape].append((name, parameter))
+    own = {tensor.data_ptr() for module in tracked.modules.values() for tensor in _tensors(module).values()}
+    for root, path, value in walk({name: one.state_dict() for name, one in tracked.others.items()}, 3):
+        if isinstance(value, torch.Tensor) and value.data_ptr() not in own:
+            for name, parameter in weights.get(value.shape, ()):
+                if _alike(value, parameter):
+                    message = f"--init-from would not update {root}.{path}, which is a copy of {name}"
+                    raise UsageError(message, hint=_IN_THE_SCRIPT)
 
 
 def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:

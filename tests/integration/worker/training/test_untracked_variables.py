@@ -17,7 +17,7 @@ from torch.optim import lr_scheduler
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.events import WorkerDiverged
+from reknit.events import RingBroken, WorkerDiverged, WorkerRefused
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
@@ -61,8 +61,8 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
-def test_joining_worker_names_the_untracked_variable_that_makes_it_diverge(
-    endpoint: Endpoint, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+def test_worker_that_keeps_diverging_is_evicted_with_the_name_of_the_variable(
+    endpoint: Endpoint, tmp_path: Path
 ) -> None:
     with Crew(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as crew:
         crew.verifies = True
@@ -71,9 +71,20 @@ def test_joining_worker_names_the_untracked_variable_that_makes_it_diverge(
         crew.held("w1")
         crew.go("w1")
         crew.join("w2", "w0", "w1")
-        until(lambda: crew.of(WorkerDiverged), crew.story)
-        assert crew.of(WorkerDiverged)[0].worker == "w2"
-    assert "forgotten_decay" in capfd.readouterr().err
+        generation = 2
+
+        def evicted() -> list[WorkerRefused]:
+            """Rebuild the ring after each break, as the membership service does."""
+            nonlocal generation
+            if any(event.generation == generation for event in crew.of(RingBroken)):
+                generation += 1
+                crew.world("w0", "w1", "w2")
+            return crew.of(WorkerRefused)
+
+        until(evicted, crew.story)
+        assert {event.worker for event in crew.of(WorkerDiverged)} == {"w2"}
+        assert crew.of(WorkerRefused)[0].worker == "w2"
+        assert "forgotten_decay" in crew.of(WorkerRefused)[0].reason
 
 
 def transfer(source: Tracked, target: Tracked) -> None:
@@ -186,3 +197,39 @@ def test_untracked_modules_are_those_with_parameters_of_their_own() -> None:
     model = net()
     script = {"model": model, "wrapper": nn.Sequential(model), "loss": nn.MSELoss(), "teacher": copy.deepcopy(model)}
     assert untracked_modules(Tracked(model=model), script) == ["teacher"]
+
+
+def test_untracked_scheduler_inside_a_container_is_found_behind_the_imports() -> None:
+    model = net()
+    optimizer = torch.optim.Adam(model.parameters())
+    script = {"torch": torch, "np": np, "nn": nn, "F": F, "schedulers": [lr_scheduler.StepLR(optimizer, 3)]}
+    with pytest.raises(UsageError, match=r"schedulers\.0"):
+        check_optimizers(Tracked(model=model, optimizer=optimizer), script)
+
+
+def switch_once(*, until_step: int, script_field: bytes = b"") -> bytes:
+    """Train with a variable that changes only in step 1, and return the `script` field of a snapshot."""
+    model, loss_weight = net(), 0.5
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with reknit.join() as ring:
+        ring.track(model=model, optimizer=optimizer)
+        steps = ring.steps(ROWS, micro_batch=8, slots=4, epochs=2, done=3 if script_field else 0)
+        run = ring._session.running
+        assert run is not None
+        run.replica.origin.script = script_field
+        for step in steps:
+            if step.index == 1:
+                loss_weight = 1.0
+            for x, y in step:
+                step.backward(loss_weight * F.cross_entropy(model(x), y))
+            optimizer.step()
+            if step.index == until_step:
+                script_field = run._script_bytes()
+    return script_field
+
+
+def test_resumed_run_names_a_variable_that_changed_only_before_the_snapshot(capsys: pytest.CaptureFixture[str]) -> None:
+    saved = switch_once(until_step=2)
+    assert "loss_weight" not in capsys.readouterr().err
+    switch_once(until_step=3, script_field=saved)
+    assert "loss_weight" in capsys.readouterr().err

@@ -14,10 +14,11 @@ from safetensors.torch import save_file
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
+import reknit
 from reknit.checkpoint.formats.find_weight_files import weight_files
 from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.checkpoint.initial_weights import take
+from reknit.worker.training.checkpoint.initial_weights import reject_tracked_copies, take
 from support.checkpoints import save
 
 
@@ -154,3 +155,11 @@ def test_tied_weights(tmp_path: Path) -> None:
     torch.save(weights | {"1.weight": torch.zeros(2, 2)}, tmp_path / "x.pt")
     with pytest.raises(ReknitError, match="tied to another parameter"):
         begin(tmp_path / "x.pt", model=model)
+
+
+def test_copy_of_the_weights_in_a_tracked_object_is_rejected() -> None:
+    model = net(2)
+    reject_tracked_copies(Tracked(model=model, optimizer=torch.optim.Adam(model.parameters())))
+    average = reknit.Values(weights=[parameter.detach().clone() for parameter in model.parameters()])
+    with pytest.raises(UsageError, match=r"average\..*model\.0\.weight"):
+        reject_tracked_copies(Tracked(model=model, average=average))
