@@ -287,7 +287,8 @@ def test_who_goes_on_can_be_linked_and_has_the_state(
     stay = kept(everybody, Linkage(frozenset(unmade), frozenset(made - unmade)), tries, workers)
     assert stay
     assert [m for m in everybody if m in stay] == list(stay)
-    if tries < TRIES or not unmade:
+    # A worker can be evicted after fewer tries if every order of the ring contains a link that has failed.
+    if not tries or not unmade or (tries < TRIES and order_without(everybody, unmade) is not None):
         assert stay == everybody
     if stay != everybody:
         assert order_without(stay, unmade) is not None
