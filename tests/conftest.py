@@ -10,9 +10,10 @@ from reknit.config.child_process_env import Endpoint
 from support.buses import Broker
 from support.launchers import Place
 
-# A deadline would make the results depend on the load of the machine.
-settings.register_profile("no deadline", deadline=None)
-settings.load_profile("no deadline")
+# The result of a run should depend neither on the machine's load nor on random draws. To search for new counterexamples,
+# pass --hypothesis-profile=default.
+settings.register_profile("reproducible", deadline=None, derandomize=True)
+settings.load_profile("reproducible")
 
 
 @pytest.fixture
