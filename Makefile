@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-tensorflow lint format bench bench-peers coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-tensorflow lint format bench bench-peers coverage fuzz lock audit sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -61,6 +61,9 @@ test: setup  ## Run the tests, without those marked slow
 
 test-slow: setup  ## Run only the tests marked slow
 	$(BIN)/pytest -m slow
+
+test-all: setup  ## Run all tests, including those marked slow; the slow ones take hours
+	$(BIN)/pytest -m '' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 
 # TensorFlow gets a separate environment, because it restricts the versions of packages that reknit also uses.
 TENSORFLOW := build/tensorflow

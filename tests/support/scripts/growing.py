@@ -29,9 +29,9 @@ def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epoch
     model = nn.Sequential(nn.Linear(6, 12), nn.BatchNorm1d(12), nn.Dropout(0.2), nn.ReLU(), nn.Linear(12, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
-    ring.track(model=model, optimizer=optimizer, schedule=schedule)
+    values = reknit.Values(trail={})
+    ring.track(model=model, optimizer=optimizer, schedule=schedule, values=values)
     grows = {int(k): v for k, v in accumulate.items()} if accumulate else reknit.GradientNoise(largest=4)
-    trail: dict[str, Any] = {}
     passed: list[int] = []
     steps = ring.steps(data, micro_batch=4, slots=SLOTS, epochs=epochs, seed=1, accumulate=grows, lr_rule="sqrt")
     for step in steps:
@@ -46,5 +46,5 @@ def train(ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epoch
         optimizer.step()
         schedule.step()
         left = [model.state_dict(), optimizer.state_dict(), schedule.state_dict(), step.loss, step.metrics]
-        trail[str(step.index)] = [step.rounds, step.batch, sha(left)]
-    return trail
+        values.trail[str(step.index)] = [step.rounds, step.batch, sha(left)]
+    return values.trail

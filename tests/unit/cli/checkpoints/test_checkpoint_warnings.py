@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import (
-    MAKES_WAY,
     Alert,
     CheckpointCommitted,
     CheckpointFailed,
@@ -97,7 +96,17 @@ def restored(step: int) -> CheckpointRestored:
             "no checkpoint was written: --resume latest goes on from step 40 again",
         ),
         ((restored(40), over(40, "stopped")), "stopped", ""),
-        ((asked("a"), failed("a", f"{MAKES_WAY} 60"), asked("b"), committed("b", 50), over(50)), "stopped", ""),
+        (
+            (
+                asked("a"),
+                CheckpointFailed(checkpoint="a", reason="", superseded=True),
+                asked("b"),
+                committed("b", 50),
+                over(50),
+            ),
+            "stopped",
+            "",
+        ),
     ],
 )
 def test_the_end_says_what_there_is_to_go_on_from(events: tuple[Event, ...], outcome: str, said: str) -> None:
