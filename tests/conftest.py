@@ -10,8 +10,8 @@ from reknit.config.child_process_env import Endpoint
 from support.buses import Broker
 from support.launchers import Place
 
-# The result of a run should depend neither on the machine's load nor on random draws. To search for new counterexamples,
-# pass --hypothesis-profile=default.
+# Results should depend neither on the load of the machine nor on random draws. To search for new counterexamples, pass
+# --hypothesis-profile=default.
 settings.register_profile("reproducible", deadline=None, derandomize=True)
 settings.load_profile("reproducible")
 
