@@ -15,8 +15,8 @@ import os
 import random
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -33,6 +33,7 @@ from .script_snapshot import is_the_users
 _before: dict[str, str] = {}
 _loaded: frozenset[str] = frozenset()
 _ENVIRONMENT_EVENTS = frozenset({"os.putenv", "os.unsetenv"})
+_LOG = "reknit.runtime.log"
 _OURS = "reknit."
 _NEVER_PRELOADED = ("reknit.transformers", "reknit.lightning")  # Importing them configures the worker.
 
@@ -133,6 +134,16 @@ def begin() -> None:
     _before, _loaded = dict(os.environ), frozenset(sys.modules)
 
 
+@contextmanager
+def launcher_changes() -> Iterator[None]:
+    """Do not attribute changes of the environment inside this block to the script."""
+    earlier = dict(os.environ)
+    yield
+    for name in earlier.keys() - os.environ.keys():
+        _before.pop(name, None)
+    _before.update({name: value for name, value in os.environ.items() if earlier.get(name) != value})
+
+
 def keep_with_script(sources: str) -> dict[str, str]:
     """Keep script and imports for those who come later, once it has come to its work; return the script's digests."""
     texts = script_snapshot.loaded()
@@ -146,6 +157,9 @@ def keep(file: Path) -> None:
     if not _loaded or file.exists():
         return
     names = tuple(name for name, module in list(sys.modules.items()) if name not in _loaded and installed(name, module))
+    # `sys.modules` lists rich before the log module that imported it, but only that module undoes rich's random draw.
+    if (log := sys.modules.get(_LOG)) is not None and log.IMPORTED_RICH and _LOG in names:
+        names = tuple(dict.fromkeys((_LOG, *names)))
     names = tuple(name for name in names if name not in _NEVER_PRELOADED)
     own = tuple(dict.fromkeys(name.partition(".")[0] for name in of_the_user(dict(sys.modules))))
     new = [(name, sys.modules[name]) for name in names]

@@ -152,10 +152,11 @@ class _Rank:
         self._agent.close()
         channel.set_agent(None)
         packages_to_preload.stop_recording()
-        for name in (*self._start.environment, RANK):
-            os.environ.pop(name, None)
         self._is_ring_worker = True
-        self._ring_mode.enter(self._order, *self._pipes)
+        with packages_to_preload.launcher_changes():
+            for name in (*self._start.environment, RANK):
+                os.environ.pop(name, None)
+            self._ring_mode.enter(self._order, *self._pipes)
 
 
 def describe(error: BaseException) -> RankError:

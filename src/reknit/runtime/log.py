@@ -16,9 +16,12 @@ from typing import Any, cast
 
 # structlog imports rich, which draws a random number. Importing reknit must not change a script's results.
 _random_state = random.getstate()
+_had_rich = "rich" in sys.modules
 import structlog  # noqa: E402
 
 random.setstate(_random_state)
+IMPORTED_RICH = not _had_rich
+"""Whether rich was first imported here, so that its random draw has been undone."""
 
 FORMAT = "REKNIT_LOG_FORMAT"
 LEVEL = "REKNIT_LOG_LEVEL"

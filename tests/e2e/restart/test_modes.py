@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from support.agents import until
 from support.launchers import Place
 
 pytestmark = pytest.mark.timeout(300)
@@ -38,6 +39,13 @@ def test_calling_join_selects_ring_mode_and_gives_the_result_of_the_flag(place: 
         assert "restart mode" not in run.shown
         assert place.json("status", "--job", result)["mode"] == "ring"
     assert (place.folder / "called").read_text() == (place.folder / "flag").read_text()
+
+
+def test_torch_is_preloaded_for_replacements_after_a_script_selects_ring_mode(place: Place) -> None:
+    place.script("train.py", RING_SCRIPT.replace("epochs=1,", "steps=10**6,"))
+    run = place.start("run", "--nproc-per-node", "2", "train.py")
+    until(lambda: place.pids("has loaded what the script imports"), "preloading", TIMEOUT)
+    assert "cannot be preloaded" not in run.shown
 
 
 def test_source_text_does_not_select_a_mode(place: Place) -> None:
