@@ -34,6 +34,7 @@ class Group:
             )
         self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if initialized else (0, 1)
         self._group: Any = None
+        self._work: Any = None  # Kept so that no gloo thread frees its tensor while the interpreter exits.
         if self.size > 1:
             timeout = max(default_group_timeout() or _MIN_TIMEOUT, _MIN_TIMEOUT)
             self._group = dist.new_group(backend="gloo", timeout=timeout)
@@ -42,7 +43,8 @@ class Group:
         """Return the elementwise maximum over all ranks."""
         tensor = torch.tensor(values, dtype=torch.float64, device="cpu")
         if self.size > 1:
-            dist.all_reduce(tensor, dist.ReduceOp.MAX, group=self._group)
+            self._work = dist.all_reduce(tensor, dist.ReduceOp.MAX, group=self._group, async_op=True)
+            self._work.wait()
         return tensor.tolist()
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:

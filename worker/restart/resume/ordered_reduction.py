@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from reknit.runtime.errors import UsageError
 
+_GLOO_THREADS = 2  # The number of collectives that a gloo group runs at a time.
 _OPT_OUT = "pass ordered_reduction=False to State; a resumed run may then differ by rounding"
 
 
@@ -33,6 +34,9 @@ class _Reduction:
 class _Pipeline:
     group: dist.ProcessGroup
     reductions: list[_Reduction] = dataclasses.field(default_factory=list)
+    finished: list[Any] = dataclasses.field(default_factory=list)
+    """The latest collectives. If a gloo thread held the last reference to one, it would need the GIL to free its
+    tensors, and a thread that waits for the GIL while the interpreter exits aborts the process."""
 
 
 def install(name: str, model: DistributedDataParallel) -> None:
@@ -78,6 +82,7 @@ def ordered_all_reduce(pipeline: _Pipeline, bucket: dist.GradBucket) -> torch.fu
             if reduction.padded is not reduction.bucket:
                 reduction.bucket.copy_(reduction.padded[: reduction.bucket.numel()])
             reduction.result.set_result(reduction.bucket)
+        pipeline.finished = [reduction.work for reduction in reductions[-_GLOO_THREADS:]]
         reductions.clear()
     return result
 
