@@ -105,13 +105,15 @@ def test_prometheus_scrapes_a_run(place: Place) -> None:
         until(lambda: rate(http) > 0, "samples a second", 60.0)
         (target,) = http.get("/api/v1/targets").json()["data"]["activeTargets"]
         assert (target["health"], target["lastError"]) == ("up", "")
-        (state,) = ask(http, 'reknit_job_state{job_name="digits"} == 1')
-        assert (state["metric"]["state"], state["metric"]["job"]) == ("running", "reknit")
+        # The state and the histogram come from the event log, so they can appear later than the sample counter.
+        running = 'reknit_job_state{job_name="digits", job="reknit", state="running"} == 1'
+        until(lambda: ask(http, running), "the running state", 30.0)
         # processes of each kind tell of themselves
         kinds = {"worker", "agent", "membership", "shards", "checkpoint", "monitor", "broker"}
         question = "group by (process) (reknit_process_resident_memory_bytes)"
         until(lambda: {s["metric"]["process"] for s in ask(http, question)} == kinds, "all processes", 30.0)
-        assert ask(http, "histogram_quantile(0.5, rate(reknit_step_duration_seconds_bucket[1m])) > 0")
+        median = "histogram_quantile(0.5, rate(reknit_step_duration_seconds_bucket[1m])) > 0"
+        until(lambda: ask(http, median), "a median step duration", 30.0)
         # what it evaluates and what the dashboard asks for is understood, and most of that has an answer
         until(lambda: all(rule["health"] == "ok" for rule in rules(http)), "rules", 30.0)
         asked = [question for question in questions() if not re.search("recovery|checkpoint|failures", question)]
