@@ -10,8 +10,8 @@ import torch
 
 from reknit.config.child_process_env import Endpoint
 from reknit.launcher.broker.nats_server import Broker
-from support.crews import Crew
 from support.pages import examples, run
+from support.worker_group import Crew
 
 
 @pytest.fixture(scope="module")

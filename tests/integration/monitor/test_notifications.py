@@ -32,7 +32,7 @@ from reknit.services.monitor.notifications.notice import SEVERITIES, Notice
 from reknit.services.monitor.notifications.recipients import recipients
 from reknit.status import validate_request
 from support.buses import joined, until, wait_until
-from support.servers.ear import Ear
+from support.servers.webhook_receiver import Ear
 from support.services.monitored import RUNS, STUCK, begin
 from support.services.service_process import ServiceProcess, ready
 from support.services.watched import Watched

@@ -32,8 +32,8 @@ from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests,
 from reknit.worker.ring import early_stop, recovery_decision
 from reknit.worker.ring.agreement_input import LAST_CHECKPOINT
 from reknit.worker.training.checkpoint.main_thread_copies import HEIRS
+from support.membership.fake_cluster import Town
 from support.membership.process_model import Copy, Process
-from support.membership.town import Town
 
 SLOTS = 8
 STEPS_AN_EPOCH = 10

@@ -30,10 +30,10 @@ from reknit.runtime.errors import UsageError
 from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.checkpoint.decide import Commit, decide
 from reknit.services.checkpoint.view import View as Saving
+from support.membership.fake_cluster import JOB
+from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process
 from support.membership.ring_model import Workers
-from support.membership.town import JOB
-from support.membership.townsfolk import TERMS
 
 
 @dataclasses.dataclass

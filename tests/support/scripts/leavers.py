@@ -12,7 +12,7 @@ import xxhash
 from torch.utils.data import TensorDataset
 
 import reknit
-from support.crews import Gate
+from support.worker_group import Gate
 
 
 def digest(model: torch.nn.Module) -> str:

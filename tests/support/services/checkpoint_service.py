@@ -18,8 +18,8 @@ from reknit.events import (
 from reknit.runtime import msgpack_codec
 from reknit.services.checkpoint.decide import Commit, decide
 from reknit.services.checkpoint.view import View
-from support.services.desk import Desk
 from support.services.history import member, registered, world
+from support.services.reducer_harness import Desk
 
 TERMS = Terms(slots=4, micro_batch=5, samples=1000, epochs=2, seed=9)  # 50 steps an epoch, 100 in all
 

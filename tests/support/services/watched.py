@@ -11,8 +11,8 @@ from reknit.service_runner.reducer_types import ReducerInput
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.view import View
 from reknit.status.status import Status
-from support.services.desk import Desk
 from support.services.history import member, registered, world
+from support.services.reducer_harness import Desk
 
 TERMS = Terms(slots=4, micro_batch=2, samples=800, epochs=10, seed=1)
 

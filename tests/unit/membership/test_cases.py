@@ -12,7 +12,7 @@ from reknit.service_runner.reducer_types import ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
 from support.membership.case_table import ROWS, Row, docs
-from support.membership.town import JOB, House, Town
+from support.membership.fake_cluster import JOB, House, Town
 
 TESTS = Path(__file__).resolve().parents[2]
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from support.membership.upheaval import NAMES, Upheaval
+from support.membership.random_faults import NAMES, Upheaval
 
 LAGS = [0.0, 0.003, 0.3]
 PAUSES = [0.0, 0.001, 0.01, 0.05, 0.12, 0.3, 0.4, 1.0, 3.0]

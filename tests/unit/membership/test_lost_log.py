@@ -7,7 +7,7 @@ import pytest
 from reknit.events import AgentJoined, DrainAsked
 from reknit.services.membership.state.view import View
 from reknit.worker.agent.cluster.log_memory import Remembered, missing, remember
-from support.membership.town import JOB, House, Town
+from support.membership.fake_cluster import JOB, House, Town
 
 
 def lose_log(town: Town, *, service: bool) -> None:

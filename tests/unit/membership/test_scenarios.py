@@ -15,7 +15,7 @@ import pytest
 
 from reknit.events import Event, JobFinished, TargetsSet, WorkerRefused, WorkerStuck, WorldChanged
 from reknit.services.membership.state.view import View
-from support.membership.town import House, Town
+from support.membership.fake_cluster import House, Town
 
 FOLDER = Path(__file__).parent / "scenarios"
 

@@ -30,7 +30,7 @@ from reknit.run.hangs import find_hang
 from reknit.services.membership.decide import decide
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
 from reknit.services.membership.state.view import View
-from support.services.desk import Desk
+from support.services.reducer_harness import Desk
 
 VALUE_ERROR = RankError(summary="ValueError: bad batch", traceback="Traceback", origin="ValueError at train.py:7")
 PEER_LOST = RankError(summary="RuntimeError: Connection closed", traceback="", origin="gloo", communication=True)

@@ -33,7 +33,7 @@ from reknit.leases.lease_state import Lease
 from reknit.leases.results import results_of
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
-from support.services.desk import Desk
+from support.services.reducer_harness import Desk
 
 
 def desk(run: str = "r1") -> Desk[View]:

@@ -12,8 +12,8 @@ from reknit.sampling.micro_batch_assignment import soonest, split
 from reknit.services.shards import node_speeds
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
-from support.services.desk import Desk
 from support.services.history import member, registered, world
+from support.services.reducer_harness import Desk
 
 
 def longest(counts: tuple[int, ...], seconds: dict[str, float]) -> float:

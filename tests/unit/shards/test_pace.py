@@ -14,8 +14,8 @@ from reknit.sampling.micro_batch_assignment import shares, soonest, split
 from reknit.services.shards.decide import decide
 from reknit.services.shards.pace import by_speed, gain_of, predicted
 from reknit.services.shards.view import View
-from support.services.desk import Desk
 from support.services.history import member, registered, world
+from support.services.reducer_harness import Desk
 
 TERMS = Terms(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 

@@ -22,8 +22,8 @@ from reknit.events import (
 from reknit.sampling.micro_batch_assignment import covers
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
-from support.services.desk import Desk
 from support.services.history import member, random_history, registered, world
+from support.services.reducer_harness import Desk
 
 TERMS = Terms(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 

@@ -9,7 +9,7 @@ import psutil
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerDiverged
 from reknit.ledger.exactly_once import verify
-from support.crews import Crew, alone, until
+from support.worker_group import Crew, alone, until
 
 SCRIPT = "support.scripts.loaders:train"
 

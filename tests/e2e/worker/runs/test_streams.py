@@ -9,7 +9,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished
 from reknit.ledger.exactly_once import verify
-from support.crews import Crew, alone
+from support.worker_group import Crew, alone
 
 SCRIPT = "support.scripts.streams:train"
 

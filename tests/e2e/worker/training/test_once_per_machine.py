@@ -12,9 +12,9 @@ import torch
 import reknit
 from reknit.runtime.errors import UsageError
 from reknit.worker.training.once_per_machine import once
-from support.crews import server
 from support.launchers import Place
 from support.scripts.preparing import prepare
+from support.worker_group import server
 
 
 def test_one_does_it_and_the_next_if_it_dies_in_the_middle(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
 from reknit.launcher.broker.nats_server import Broker
-from support.crews import Crew, until
 from support.scripts.changing import fade
+from support.worker_group import Crew, until
 
 
 @pytest.fixture(scope="module")

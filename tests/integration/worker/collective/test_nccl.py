@@ -13,7 +13,7 @@ import torch
 from reknit.config.child_process_env import Endpoint
 from reknit.worker.collective.pieces import Section, Shape
 from reknit.worker.collective.select_transport import Choice
-from support.crews import Crew
+from support.worker_group import Crew
 
 GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0
 SCRIPT = "support.scripts.on_gpu:train"

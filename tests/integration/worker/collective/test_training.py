@@ -16,7 +16,7 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import RingRecovered
-from support.crews import Crew, alone
+from support.worker_group import Crew, alone
 
 CALM, SCRIPT = "support.cases:train", "support.scripts.over_gloo:train"
 

@@ -12,7 +12,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointRequested, CheckpointRestored, CheckpointWritten
 from support.cases import SEED
 from support.checkpoints import manifest_of
-from support.crews import Crew, alone, until
+from support.worker_group import Crew, alone, until
 
 SCRIPT, CASE = "support.cases:train", "many"
 SAVED = 6  # steps in the checkpoint

@@ -19,7 +19,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointRequested, CheckpointWritten, StepsCommitted, WorkerCaughtUp
 from reknit.ledger.exactly_once import verify
 from reknit.runtime.errors import UsageError
-from support.crews import Crew, alone, until
+from support.worker_group import Crew, alone, until
 
 SCRIPT = "support.scripts.growing:train"
 X = torch.randn(44, 5, generator=torch.Generator().manual_seed(1))

@@ -12,8 +12,8 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from reknit.launcher.broker.nats_server import Broker
 from reknit.worker.training.exception_listener import ErrorListener
-from support.crews import Crew, alone, until
 from support.scripts.catching import train
+from support.worker_group import Crew, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 

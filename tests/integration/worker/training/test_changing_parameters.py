@@ -19,8 +19,8 @@ from reknit.events import WorkerRefused
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime.errors import UsageError
 from reknit.worker.training.gradient.module_buffers import UndeclaredBufferError
-from support.crews import Crew, alone, until
 from support.scripts.changing import CHANGES, train
+from support.worker_group import Crew, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 

@@ -25,8 +25,8 @@ from reknit.events import (
 )
 from reknit.launcher.broker.nats_server import Broker
 from reknit.runtime.errors import UsageError
-from support.crews import Crew, alone, until
 from support.scripts.examined import DATA, MICRO, SAMPLES
+from support.worker_group import Crew, alone, until
 
 SCRIPT = "support.scripts.examined:train"
 BATCHES = -(-SAMPLES // MICRO)

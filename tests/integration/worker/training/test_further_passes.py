@@ -12,9 +12,9 @@ from torch import nn
 
 from reknit.config.child_process_env import Endpoint
 from reknit.worker.process import script_misuse
-from support.crews import Crew
 from support.scripts.passes import X, Y, backward, lbfgs, net
 from support.worker.loop_bodies import equal, plain, train
+from support.worker_group import Crew
 
 
 @pytest.fixture(autouse=True)

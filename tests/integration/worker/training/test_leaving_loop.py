@@ -11,8 +11,8 @@ import torch
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished, WorkerLeaving
 from reknit.launcher.broker.nats_server import Broker
-from support.crews import Crew, Gate, until
 from support.scripts.leavers import train
+from support.worker_group import Crew, Gate, until
 
 SCRIPT = "support.scripts.leavers:train"
 JOINED = 250

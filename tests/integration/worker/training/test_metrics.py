@@ -18,7 +18,7 @@ from reknit.events import StepNotFinite
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
 from support.cases import SEED
-from support.crews import Crew, alone, until
+from support.worker_group import Crew, alone, until
 
 DATA = TensorDataset(torch.arange(12.0).unsqueeze(1))
 

@@ -11,7 +11,7 @@ import torch
 import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.runtime.errors import UsageError
-from support.crews import Crew
+from support.worker_group import Crew
 
 SCRIPT = "support.scripts.keeper:train"
 

@@ -14,9 +14,9 @@ from reknit.config.child_process_env import Endpoint
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
 from support.cases import CASES, Case, hashes, make
-from support.crews import Crew, alone
 from support.worker.flat_state import copy_out, describe
 from support.worker.plain import plain
+from support.worker_group import Crew, alone
 
 SCRIPT = "support.cases:train"
 

@@ -25,9 +25,9 @@ from reknit.worker.process import script_misuse
 from reknit.worker.state import serialization
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.untracked_state import ChangeDetector, check_optimizers, untracked_modules
-from support.crews import Crew, alone, until
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import ROWS, net
+from support.worker_group import Crew, alone, until
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
 

@@ -6,7 +6,7 @@ import pytest
 
 from reknit.events import WorkerStuck
 from reknit.service_runner.service import Tick
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 NAMES = [f"{n}-{i}" for n in "abcd" for i in range(2)]
 

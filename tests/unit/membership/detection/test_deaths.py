@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerStuck, WorldChanged
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 SOON = 0.06
 """Seconds, a few event round trips: what certain evidence needs."""

@@ -6,7 +6,7 @@ import pytest
 
 from reknit.events import WorkerDying, WorkerExited
 from reknit.services.membership.detection.failure_batching import BURST, BURST_EACH, LONGEST_BURST
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 SOON = 0.06
 """Seconds, a few event round trips."""

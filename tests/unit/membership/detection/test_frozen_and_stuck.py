@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerStuck
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def ring_of(*workers: str, **spec: object) -> Town:

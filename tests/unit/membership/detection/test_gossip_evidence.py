@@ -6,7 +6,7 @@ import pytest
 
 from reknit.gossip.detection.reach_verdict import observers
 from reknit.gossip.preset import TRAIN
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 NAMES = tuple("abcdefgh")
 WATCHED = observers(NAMES, TRAIN)

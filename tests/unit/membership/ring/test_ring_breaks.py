@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def ring_of(*workers: str) -> Town:

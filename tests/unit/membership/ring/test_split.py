@@ -14,7 +14,7 @@ from reknit.services.membership.ring.network_partition import MOST_TRIES, TRIES,
 from reknit.services.membership.ring.ring_order import order_without
 from reknit.services.membership.state.linkage import Link, Linkage, links
 from reknit.services.membership.state.view import Worker
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def cut(one: Collection[str], other: Collection[str]) -> set[Link]:

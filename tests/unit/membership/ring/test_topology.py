@@ -8,7 +8,7 @@ from reknit.events import AgentJoined, NodeHeartbeat
 from reknit.services.membership.detection.signs_of_life import hear
 from reknit.services.membership.ring.topology import Topology
 from reknit.services.membership.state.view import LocalObservations, LogState
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def join(town: Town, name: str, workers: int = 1, *, host: str = "", **labels: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from reknit.events import WorkerCaughtUp, WorkerStuck, WorldChanged
-from support.membership.town import House, Town
+from support.membership.fake_cluster import House, Town
 
 
 def ring_of(*workers: str, **spec: object) -> Town:

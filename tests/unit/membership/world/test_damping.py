@@ -9,7 +9,7 @@ from reknit.services.membership.log_fold.log_fold import read
 from reknit.services.membership.state import damping
 from reknit.services.membership.state.damping import Damper, came, door, failed, hold_of, kept, quarantine_of, returned
 from reknit.services.membership.state.view import LogState
-from support.membership.town import EPOCH, House, Town
+from support.membership.fake_cluster import EPOCH, House, Town
 
 BAD = "exit code 1: RuntimeError: CUDA error: uncorrectable ECC error"
 

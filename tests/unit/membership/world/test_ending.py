@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import AgentLeft, WorkerLeasing
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def ring_of(*workers: str, began: bool = True, **spec: object) -> Town:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerUnreachable
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def ring_of(*workers: str, began: bool = True, **spec: object) -> Town:

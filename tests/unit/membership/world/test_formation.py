@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, JobFinished, TargetsSet
-from support.membership.town import TERMS, House, Town
+from support.membership.fake_cluster import TERMS, House, Town
 
 
 def test_the_ring_begins_at_once_when_all_expected_are_there() -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from reknit.events import AgentJoined, AgentLeft, DrainAsked, HostsListed, ListedHost
 from reknit.services.membership.world.host_list_check import spread
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def town_of(*nodes: str, houses: int = 1, **spec: object) -> Town:

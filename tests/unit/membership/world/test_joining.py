@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from reknit.events import JobInexact
-from support.membership.town import TERMS, Town
+from support.membership.fake_cluster import TERMS, Town
 
 
 def ring_of(*workers: str, **spec: object) -> Town:

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, WorkerExited, WorkerLeaving
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 SOON = 0.01
 

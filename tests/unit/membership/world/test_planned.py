@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def ring_of(*workers: str, **spec: object) -> Town:

@@ -9,7 +9,7 @@ import pytest
 
 from reknit.events import Alert, DrainAsked
 from reknit.services.membership.world import preventive_actions
-from support.membership.town import Town
+from support.membership.fake_cluster import Town
 
 
 def leaks(worker: str, state: str = "raised", **more: Any) -> Alert:

@@ -9,7 +9,7 @@ from reknit.events import Content, JobInexact, Terms, WorkerRefused
 from reknit.sampling.dataset_content import combine
 from reknit.services.membership.state.view import Worker
 from reknit.services.membership.world.dataset_or_script_mismatch import odd
-from support.membership.town import TERMS, Town
+from support.membership.fake_cluster import TERMS, Town
 
 ROWS = {n: 1000 + n for n in range(50)}
 SWAPPED = {**ROWS, 7: ROWS[31], 31: ROWS[7]}

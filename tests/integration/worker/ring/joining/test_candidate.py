@@ -13,8 +13,8 @@ import pytest
 from reknit.events import Member
 from reknit.worker.links import peer_connection
 from reknit.worker.ring.joining.result_backlog_limit import Limit
+from support.ring.fault_proxy import Meddler
 from support.ring.feeds import Course, PretendMember, Truth
-from support.ring.meddler import Meddler
 from support.ring.rings import wait_until
 
 

@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from reknit.worker.links import peer_connection
+from support.ring.fault_proxy import Meddler
 from support.ring.feeds import Course
-from support.ring.meddler import Meddler
 
 HELLO = 500
 """More bytes than a member says before its first answer."""

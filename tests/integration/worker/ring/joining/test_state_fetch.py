@@ -15,8 +15,8 @@ from reknit.worker.ring.copy_requests import StateCopy
 from reknit.worker.ring.joining import state_fetch
 from reknit.worker.ring.joining.state_fetch import Fetcher
 from support.ring.exchange import exchange
+from support.ring.fault_proxy import Meddler
 from support.ring.feeds import Course, Truth, digest
-from support.ring.meddler import Meddler
 from support.ring.rings import wait_until
 
 LARGE = 4_000_000

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from reknit.events import Event, JobFinished, StepsCommitted, WorkerStuck, WorldChanged
 from reknit.services.membership.state.view import View
 from reknit.services.shards import view as shards
-from support.membership.town import House, Town
+from support.membership.fake_cluster import House, Town
 
 NODES = "abcd"
 PER_NODE = 2
