@@ -39,7 +39,7 @@ run begins then, so that the pauses of a place that fails again and again are no
 GONE_WITHIN = 60.0
 LOADED_WITHIN = 240.0
 LOADED = b"has loaded what the script imports"
-"""In the title of the process that replacements are forked from (worker/agent/process/preloading_forkserver.py)."""
+"""In the title of the process that replacements are forked from (worker/agent/preloading_forkserver.py)."""
 
 
 class Reknit(Processes):

@@ -1,4 +1,8 @@
-"""The agent's only asyncio: it turns what happens into inputs of `decide`, and actions into processes and events."""
+"""The agent process: its entry point and its event loop.
+
+`Agent` turns events, signals and process exits into inputs of `decision.decide`, and carries out the resulting
+actions.
+"""
 
 from __future__ import annotations
 
@@ -6,49 +10,71 @@ import asyncio
 import os
 import signal
 import socket
+import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
+from multiprocessing import process
 from multiprocessing.context import ForkServerProcess
 from typing import Any
 
 import psutil
 
 from reknit.bus.bus import Bus, Received
-from reknit.config.child_process_env import AgentContext
+from reknit.config import socket_folder
+from reknit.config.child_process_env import AGENT, AgentContext, from_env
 from reknit.config.discovery.address import split
 from reknit.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodeHeartbeat, WorkerHeartbeat
 from reknit.gossip.happening import Happening
 from reknit.gossip.preset import PRESETS
+from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
+from reknit.runtime.prctl import adopt_orphans
+from reknit.runtime.wording import some
 from reknit.worker.process import liveness_lock, packages_to_preload
-from reknit.worker.process.node_memory import NodeMemory
+from reknit.worker.process.environment import choose_threads, foreign_variables
+from reknit.worker.process.memory import NodeMemory
 
-from . import procfs
-from .cleanup.dead_worker_processes import Remains
-from .cluster import http_probes, name_conflict, worker_output
-from .cluster.bandwidth import Bandwidth
-from .cluster.contact import Contact
-from .cluster.death_notices import DeathNotices
-from .cluster.gossiping import Gossiping
-from .cluster.log_memory import Remembered, remember
-from .cluster.lost_log import put_back
-from .cluster.worker_traces import Telling
-from .decision.actions import Action, AskToLeave, End, Fork, Kill, Post, Say, StartRanks, Watch
+from . import endpoints, procfs
+from .bandwidth import Bandwidth
+from .broker_outage import DeathNotices, restore_event_log
+from .decision.broker_outage import EventCache, OutageReporter, remember
 from .decision.decide import decide
-from .decision.inputs import Began, Dying, Forked, ForkFailed, Heard, Input, Preloaded, Signalled, Ticked
-from .decision.state import fresh
+from .decision.state import (
+    Action,
+    AskToLeave,
+    Began,
+    Dying,
+    End,
+    Fork,
+    Forked,
+    ForkFailed,
+    Heard,
+    Input,
+    Kill,
+    Post,
+    Preloaded,
+    Say,
+    Signalled,
+    StartRanks,
+    Ticked,
+    Watch,
+    fresh,
+    next_incarnation,
+)
+from .forkserver import Forkserver
+from .gossip_transport import GossipTransport
+from .last_will import LastWill
 from .node_resources import Disk, figures, room
-from .process.exit_watcher import Deathwatch, Lifelines
-from .process.forkserver import Forkserver
-from .process.incarnation import next_incarnation
-from .process.nonblocking_console import Display
-from .process.output import Log
-from .process.traceback_dedup import Seen
-from .process.worker_process import Running
-from .process.worker_spec import order_of
+from .orphans import OrphanKiller
+from .output import Console, Log, SeenTracebacks
 from .ranks import Ranks
+from .tracing import TracingPublisher
+from .worker_process import ExitWatcher, Lifelines, WorkerProcess, worker_spec
+
+# ------------------------------------------------------------------------------------------------------- The event loop
+
 
 _TICK = 0.25
 _OBSERVE_EVERY = 4
@@ -60,29 +86,29 @@ _SLOW_LOADING = 30.0
 class Agent:
     """The supervisor of a node."""
 
-    def __init__(self, context: AgentContext, forkserver: Forkserver, display: Display, threads: int) -> None:
+    def __init__(self, context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> None:
         self._context, self._forkserver, self._display = context, forkserver, display
         self._process = psutil.Process()
-        self._seen = Seen()
+        self._seen = SeenTracebacks()
         self._threads = threads
         self._bus: Bus | None = None
-        self._running: dict[str, Running] = {}
+        self._running: dict[str, WorkerProcess] = {}
         self._felt: set[str] = set()
-        self._remains = Remains()
+        self._remains = OrphanKiller()
         self._disk = Disk(context.log_dir)
         self._figures = figures((), self._disk, context.memory_bytes)
         self._memory = NodeMemory()
         self._lifelines = Lifelines(self._say)
-        self._telling = Telling(context.node, context.run)
+        self._telling = TracingPublisher(context.node, context.run)
         self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
         self._letters: dict[str, str] = {}
         preset = PRESETS.get(context.gossip)  # none: it is off
-        self._gossip = Gossiping(context.node, preset, secret=context.secret, changed=self._on_gossip)
+        self._gossip = GossipTransport(context.node, preset, secret=context.secret, changed=self._on_gossip)
         self._gossip.use_key(context.endpoint.key, context.job)
         self._tasks = Tasks()
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
-        self._remembered = Remembered(context.run)
+        self._remembered = EventCache(context.run)
         self._ranks = Ranks(context, self._running, self._feed, self._post)
         self._store: ForkServerProcess | None = None
         self._imports_file = packages_to_preload.beside(forkserver.sources)
@@ -141,12 +167,12 @@ class Agent:
         """Connect, announce the node, and read the log up to there and beyond."""
         context = self._context
         if context.health_port:
-            self._tasks.start(http_probes.serve(context.host, context.health_port, lambda: self._state, self._say))
+            self._tasks.start(endpoints.serve_probes(context.host, context.health_port, lambda: self._state, self._say))
         bus = await Bus.connect(context.endpoint, source=f"agent/{context.node}")
         self._bus = bus
-        await name_conflict.refuse_if_taken(bus, context.job, context.node, self._say)
-        await name_conflict.answer_for(bus, context.job, context.node, context.host, self._is_leaving)
-        await worker_output.answer(bus, context.job, context.node, context.log_dir)
+        await endpoints.check_name_is_free(bus, context.job, context.node, self._say)
+        await endpoints.serve_name(bus, context.job, context.node, context.host, self._is_leaving)
+        await endpoints.serve_output(bus, context.job, context.node, context.log_dir)
         if trouble := liveness_lock.why_not():
             self._lifelines.missing(trouble)
         if trouble := await self._gossip.open(context.host):
@@ -185,7 +211,7 @@ class Agent:
         """The broker has lost the log, or some of it: put the run on the one that it has now."""
         self._say("the broker came back without the job's log: the run is put on a new one, and goes on")
         try:
-            count = await put_back(bus, self._context.job, self._remembered)
+            count = await restore_event_log(bus, self._context.job, self._remembered)
             if not self._remembered.over:
                 await self._announce(bus)
                 if not self._state.attempt:
@@ -254,7 +280,7 @@ class Agent:
         self._feed(Signalled(number, time.monotonic()))
 
     async def _tick(self, bus: Bus) -> None:
-        count, contact = 0, Contact()
+        count, contact = 0, OutageReporter()
         while True:
             await asyncio.sleep(_TICK)
             count += 1
@@ -319,7 +345,7 @@ class Agent:
             # what is known while nobody can decide anything: the log tells it at other times
             self._say(f"the broker is away; the neighbours say: {happening.words}")
 
-    def _on_exit(self, worker: str, running: Running) -> None:
+    def _on_exit(self, worker: str, running: WorkerProcess) -> None:
         code = self._forkserver.exit_code(running.hand)
         if code is None or running.ended:
             return
@@ -394,7 +420,7 @@ class Agent:
             store.kill()
             await asyncio.to_thread(store.join, _FLUSH_SECONDS)
 
-    def _watch(self, worker: str, running: Running) -> None:
+    def _watch(self, worker: str, running: WorkerProcess) -> None:
         loop = asyncio.get_running_loop()
 
         def tell() -> None:
@@ -404,7 +430,7 @@ class Agent:
         if not running.watch.begin(tell):
             self._lifelines.missing(f"{worker} holds no lifeline")
 
-    def _on_dying(self, worker: str, running: Running) -> None:
+    def _on_dying(self, worker: str, running: WorkerProcess) -> None:
         if not running.ended:
             rest = {w: r.hand.pid for w, r in self._running.items() if w != worker and not r.ended}
             others = tuple(w for w, pid in rest.items() if procfs.is_doomed(pid))
@@ -424,7 +450,7 @@ class Agent:
             oom_kills = procfs.oom_kills(), procfs.machine_oom_kills()
             waiting = asyncio.get_running_loop().call_later(_SLOW_LOADING, self._say, "still loading torch …")
             line = self._lifelines.make()
-            order = order_of(
+            order = worker_spec(
                 self._context,
                 action,
                 incarnation,
@@ -456,7 +482,7 @@ class Agent:
                     line.sent()
         log = Log(self._context.log_dir, worker, self._context.log_bytes)
         log.write(f"--- {worker}, incarnation {incarnation}, pid {hand.pid} ---\n".encode())
-        running = Running(worker, hand, Deathwatch(line, hand.pid), log, display=self._display, seen=self._seen)
+        running = WorkerProcess(worker, hand, ExitWatcher(line, hand.pid), log, display=self._display, seen=self._seen)
         running.oom_kills = oom_kills
         self._running[worker] = running
         self._deaths.forked(worker, hand.pid, line)
@@ -474,7 +500,7 @@ class Agent:
     def _pids(self) -> dict[str, int]:
         return {worker: running.hand.pid for worker, running in self._running.items()}
 
-    async def _bury(self, worker: str, running: Running) -> None:
+    async def _bury(self, worker: str, running: WorkerProcess) -> None:
         """Wait until what the worker left behind is gone, then take the last of its output."""
         left = await self._remains.gone(worker)
         if left:
@@ -492,3 +518,83 @@ class Agent:
         for running in self._running.values():
             running.finish()
         await self._ranks.close()
+
+
+# ------------------------------------------------------------------------------------------------------ The entry point
+
+
+def main() -> None:
+    """Run an agent as this process; does not return."""
+    try:
+        context = from_env(AGENT, AgentContext)
+        code = _run_agent(context)
+    except ReknitError as error:
+        print(f"reknit agent: {error}" + (f"\n  {error.hint}" if error.hint else ""), file=sys.stderr)  # noqa: T201
+        code = error.exit_code
+    sys.stdout.flush()
+    sys.stderr.flush()
+    # multiprocessing would wait for ever, at the interpreter's exit, for a worker that the kernel does not let go
+    os._exit(code)
+
+
+def _run_agent(context: AgentContext) -> int:
+    os.environ.pop(AGENT, None)
+    log.setup("agent", node=context.node)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    display = Console()
+    threads = _prepare_environment(context, display)
+    adopt_orphans()
+    # multiprocessing's folder, here and in all that is forked from here on
+    vars(process.current_process())["_config"]["tempdir"] = socket_folder.make()
+    forkserver = Forkserver(
+        LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
+    )
+    # from here on it loads torch, while we connect
+    forkserver.ensure_running()
+    telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
+    try:
+        return asyncio.run(_supervise(context, forkserver, display, threads))
+    finally:
+        forkserver.stop(2.0)
+        telemetry.flush()
+        display.close(2.0)
+
+
+def _prepare_environment(context: AgentContext, display: Console) -> int:
+    """Make the environment that all workers inherit; return their number of threads."""
+    if context.mode != "ring":
+        return _prepare_rank_environment(context)
+    found = foreign_variables(os.environ)
+    for name in found:
+        del os.environ[name]
+    if found:
+        display.say(context.node, f"removed from the workers' environment, set by another launcher: {some(found, 8)}")
+    threads = choose_threads(context.threads, os.environ)
+    # read once by the libraries when the forkserver loads them
+    os.environ["OMP_NUM_THREADS"] = str(threads.number)
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    # huge pages where the kernel gives them only on request: weights and gradients are gone through in each step
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
+    display.say(context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} a worker ({threads.why})")
+    return threads.number
+
+
+def _prepare_rank_environment(context: AgentContext) -> int:
+    """Set the thread count as torchrun does, and return the count for workers that select ring mode."""
+    threads = choose_threads(context.threads, os.environ).number
+    if context.threads:
+        os.environ["OMP_NUM_THREADS"] = str(threads)
+    elif context.nproc - context.spares > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
+    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal.Signals(n).name for n in context.ranks.stop_signals)
+    return threads
+
+
+async def _supervise(context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> int:
+    """Run an agent until its node's work is done; return its exit code.
+
+    Raises:
+        ControlPlaneUnreachable: the broker could not be reached at the start.
+        UsageError: another agent of the node's name lives.
+    """
+    return await Agent(context, forkserver, display, threads).run()

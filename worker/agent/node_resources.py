@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypedDict
 
 from reknit.config.settings import usable_cores
-from reknit.worker.process.available_memory import free_memory
+from reknit.worker.process.memory import free_memory
 
 from .procfs import resident_bytes
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import io
 import os
 import signal
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from reknit.worker.agent.decision.detect_stopped_process import Look
+from .decision.frozen_process import Look
 
 _PROC = Path("/proc")
 _CGROUP = Path("/sys/fs/cgroup")
@@ -124,3 +125,21 @@ def _read(file: Path | str) -> str:
             return raw.readall().decode(errors="replace")
     except OSError:  # the process is gone, or the kernel has no such file: both are answers
         return ""
+
+
+Table = Mapping[int, Entry]
+
+
+def descendants(table: Table, roots: Iterable[int]) -> set[int]:
+    """Return all processes below the roots, without the roots."""
+    children: dict[int, list[int]] = {}
+    for pid, row in table.items():
+        children.setdefault(row.parent, []).append(pid)
+    found: set[int] = set()
+    todo = list(roots)
+    while todo:
+        for pid in children.get(todo.pop(), ()):
+            if pid not in found:
+                found.add(pid)
+                todo.append(pid)
+    return found

@@ -24,10 +24,9 @@ from reknit.worker.restart.channel import Progress
 from reknit.worker.restart.environment import rank_environment, uses_agent_store
 
 from . import procfs
-from .decision.actions import Post
-from .decision.inputs import Exited, Input, Selected
-from .process.worker_process import Running
+from .decision.state import Exited, Input, Post, Selected
 from .snapshot_store import SnapshotStore
+from .worker_process import WorkerProcess
 
 _LISTEN_BACKLOG = 4096
 
@@ -72,7 +71,7 @@ class Ranks:
     def __init__(
         self,
         context: AgentContext,
-        running: Mapping[str, Running],
+        running: Mapping[str, WorkerProcess],
         feed: Callable[[Input], None],
         post: Callable[[Post], None],
     ) -> None:
@@ -154,7 +153,7 @@ class Ranks:
             with suppress(ConnectionError):  # The process has died, and its exit will be reported.
                 channel.send(process.channel, start, [self._console[stream] for stream in streams])
 
-    def _route_output(self, running: Running, rank: int, local_rank: int, directory: Path | None) -> list[int]:
+    def _route_output(self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None) -> list[int]:
         """Connect the pipes of a rank to their destinations. Returns the streams that bypass the pipes."""
         options = self._options
         prefix = output.line_prefix(options, rank, local_rank, os.environ)

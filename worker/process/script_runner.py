@@ -11,10 +11,13 @@ import os
 import pkgutil
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from multiprocessing import forkserver, process
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
+
+from .liveness_lock import Lifeline
 
 _MAIN_PROCESS: type = type(multiprocessing.current_process())
 """multiprocessing's private class of the main process. The forkserver imports this module, and is a main process."""
@@ -124,3 +127,17 @@ def _load_spec(main: ModuleType, spec: importlib.machinery.ModuleSpec | None, mi
         __file__=spec.origin, __cached__=spec.cached, __loader__=loader, __package__=spec.parent, __spec__=spec
     )
     return code
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSpec:
+    """What to run and how."""
+
+    worker: str  # id
+    context: str  # the WorkerContext as JSON, for `REKNIT_WORKER`
+    script: str  # path, or module name
+    args: tuple[str, ...]  # the user's, untouched
+    module: bool  # `script` is a module's name
+    threads: int  # intra-op threads
+    lifeline: Lifeline | None = None  # to be held for life; the agent waits for it
+    behind: bool = False  # stand back until it is a member

@@ -27,7 +27,7 @@ from reknit.runtime.non_utf8_text import for_os
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import mode, packages_to_preload, script_runner
-from reknit.worker.process.order import Order
+from reknit.worker.process.script_runner import WorkerSpec
 
 from . import channel
 from .progress_reporter import ProgressReporter, process_group_exists
@@ -44,12 +44,18 @@ class RingMode:
         finish: Reports the exception that ended the script, if any, and exits.
     """
 
-    enter: Callable[[Order, Connection, Connection], None]
+    enter: Callable[[WorkerSpec, Connection, Connection], None]
     finish: Callable[[BaseException | None], NoReturn]
 
 
 def main(
-    order: Order, stdout: Connection, stderr: Connection, agent: socket.socket, *, no_python: bool, ring_mode: RingMode
+    order: WorkerSpec,
+    stdout: Connection,
+    stderr: Connection,
+    agent: socket.socket,
+    *,
+    no_python: bool,
+    ring_mode: RingMode,
 ) -> NoReturn:
     """Wait for the agent's ``Start`` message, run the script, and exit with its exit code.
 
@@ -98,7 +104,7 @@ class _Rank:
 
     def __init__(
         self,
-        order: Order,
+        order: WorkerSpec,
         start: channel.Start,
         agent: socket.socket,
         stdout: Connection,

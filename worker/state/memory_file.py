@@ -20,9 +20,7 @@ import numpy.typing as npt
 import xxhash
 
 from reknit.runtime.errors import StateError
-from reknit.worker.process import node_memory
-from reknit.worker.process.available_memory import free_memory
-from reknit.worker.process.node_memory import HEAD, Sealed
+from reknit.worker.process.memory import HEAD, Sealed, free_memory, seal, sealed_in
 
 from .snapshot import SnapshotMemory
 
@@ -66,18 +64,18 @@ class MemoryFile(SnapshotMemory):
 
     def clear(self) -> None:
         """The file holds nothing."""
-        node_memory.seal(self._fd, None)
+        seal(self._fd, None)
 
     def seal(self, *, run: str, step: int, chain: int, generation: int, size: int, rest: bytes) -> None:
         """Say what was written: `size` bytes of state; `rest` goes with them."""
         os.pwrite(self._fd, rest, HEAD + size)
         found = _hash(self._mapped(), size, rest)
         sealed = Sealed(run=run, step=step, chain=chain, generation=generation, size=size, rest=len(rest), hash=found)
-        node_memory.seal(self._fd, sealed)
+        seal(self._fd, sealed)
 
     def sealed(self) -> Sealed | None:
         """What is there, None if that is nothing."""
-        return node_memory.sealed_in(self._fd)
+        return sealed_in(self._fd)
 
     def read(self) -> tuple[Sealed, memoryview, bytes]:
         """Return what is there, the flat state and what goes with it; a StateError if it is damaged."""

@@ -32,7 +32,7 @@ from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime import log
 from reknit.runtime.errors import StateError
 from reknit.runtime.large_buffers import anonymous
-from reknit.worker.process.available_memory import free_memory
+from reknit.worker.process.memory import free_memory
 
 from .serialization import Capture, capture, write
 from .tracked import Tracked

@@ -28,10 +28,10 @@ from reknit.runtime.errors import ReknitError, UsageError
 from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import cpu_priority, packages_to_preload, script_runner, script_snapshot, sigterm
+from reknit.worker.process.environment import foreign_variables
 from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, one_line
-from reknit.worker.process.foreign_launcher_env import strays
 from reknit.worker.process.liveness_lock import hold_as_worker
-from reknit.worker.process.order import Order
+from reknit.worker.process.script_runner import WorkerSpec
 
 from . import current_session
 
@@ -44,7 +44,7 @@ _USE_RESTART_MODE = (
 _TERMINATED = 128 + signal.SIGTERM
 
 
-def main(order: Order, stdout: Connection, stderr: Connection) -> NoReturn:
+def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     """Run the user's script in this freshly forked process; ends it with the script's exit status."""
     os.setsid()
     die_with_parent(os.getppid())
@@ -63,7 +63,7 @@ def main(order: Order, stdout: Connection, stderr: Connection) -> NoReturn:
     finish(script_runner.run(order.script, order.args, module=order.module), must_join=context.ring)
 
 
-def become_ring_worker(order: Order, stdout: Connection, stderr: Connection) -> None:
+def become_ring_worker(order: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
     """Set up the streams, signals, environment and threads of a ring worker. Must be called in the main thread."""
     if order.lifeline is not None:
         with suppress(OSError):  # The agent then notices the death of this process a little later.
@@ -216,10 +216,10 @@ def _drain() -> None:
     raise SystemExit(_TERMINATED)
 
 
-def _take_environment(order: Order) -> None:
+def _take_environment(order: WorkerSpec) -> None:
     os.environ.pop(AGENT, None)
     os.environ.pop(ENDPOINT, None)
-    for name in strays(os.environ):
+    for name in foreign_variables(os.environ):
         del os.environ[name]
     os.environ[WORKER] = order.context
 

@@ -13,7 +13,7 @@ import pytest
 from reknit.config.discovery.address import split
 from reknit.gossip.detection.reach_verdict import count, observers
 from reknit.gossip.preset import FAST, TRAIN, Preset
-from reknit.worker.agent.cluster.gossiping import Gossiping
+from reknit.worker.agent.gossip_transport import GossipTransport
 
 
 async def until(holds: Callable[[], bool], what: str) -> None:
@@ -25,10 +25,10 @@ async def until(holds: Callable[[], bool], what: str) -> None:
     raise AssertionError(f"never came true: {what}")
 
 
-async def crowd(size: int, preset: Preset) -> dict[str, Gossiping]:
-    nodes: dict[str, Gossiping] = {}
+async def crowd(size: int, preset: Preset) -> dict[str, GossipTransport]:
+    nodes: dict[str, GossipTransport] = {}
     for i in range(size):
-        node = Gossiping(f"n{i}", preset, secret="s", changed=lambda _: None)
+        node = GossipTransport(f"n{i}", preset, secret="s", changed=lambda _: None)
         assert await node.open("127.0.0.1") == ""
         node.begin(1)
         node.meet([split(nodes["n0"].address)] if nodes else [])
@@ -36,11 +36,11 @@ async def crowd(size: int, preset: Preset) -> dict[str, Gossiping]:
     return nodes
 
 
-def agree(nodes: dict[str, Gossiping]) -> bool:
+def agree(nodes: dict[str, GossipTransport]) -> bool:
     return all(n.core is not None and set(n.core.view.names()) == set(nodes) for n in nodes.values())
 
 
-def abort(node: Gossiping) -> None:
+def abort(node: GossipTransport) -> None:
     """End it without a word, as a host that goes."""
     assert node._transport is not None
     node._transport.abort()
@@ -93,7 +93,7 @@ def test_garbage_strangers_and_echoes_do_no_harm() -> None:
         nodes = await crowd(3, FAST)
         try:
             await until(lambda: agree(nodes), "all know all")
-            stranger = Gossiping("x", FAST, secret="other", changed=lambda _: None)
+            stranger = GossipTransport("x", FAST, secret="other", changed=lambda _: None)
             assert await stranger.open("127.0.0.1") == ""
             stranger.begin(1)
             stranger.meet([split(n.address) for n in nodes.values()])
@@ -120,9 +120,9 @@ def test_ipv6() -> None:
             pytest.skip("this host has no IPv6 loopback")
 
     async def play() -> None:
-        nodes: dict[str, Gossiping] = {}
+        nodes: dict[str, GossipTransport] = {}
         for name in ("a", "b"):
-            node = Gossiping(name, FAST, secret="s", changed=lambda _: None)
+            node = GossipTransport(name, FAST, secret="s", changed=lambda _: None)
             assert await node.open("::1") == ""
             node.begin(1)
             nodes[name] = node
@@ -138,7 +138,7 @@ def test_ipv6() -> None:
 
 def test_a_host_that_is_not_ours_is_said_and_nothing_else_happens() -> None:
     async def play() -> str:
-        node = Gossiping("a", FAST, secret="s", changed=lambda _: None)
+        node = GossipTransport("a", FAST, secret="s", changed=lambda _: None)
         said = await node.open("192.0.2.1")
         node.begin(1)
         node.meet([("127.0.0.1", 9)])

@@ -6,7 +6,7 @@ import sys
 PROGRAM = """
 import sys
 import reknit.services.checkpoint.app, reknit.services.membership.app, reknit.services.shards.app
-import reknit.services.monitor.app, reknit.worker.agent.agent_main
+import reknit.services.monitor.app, reknit.worker.agent.app
 print(*sorted({"numpy", "torch"} & set(sys.modules)))
 """
 

@@ -18,7 +18,7 @@ from reknit.gossip.packets.codec import Rejected
 from reknit.gossip.packets.message import Packet
 from reknit.runtime import msgpack_codec
 from reknit.security import authority
-from reknit.worker.agent.cluster.gossiping import Gossiping
+from reknit.worker.agent.gossip_transport import GossipTransport
 from reknit.worker.links import listener, peer_connection
 from reknit.worker.links.connect_neighbours import link_next, take_previous
 from reknit.worker.links.frames import Kind
@@ -217,7 +217,7 @@ def test_nodes_half_a_rotation_apart_link_and_gossip_and_those_a_whole_one_apart
             expected = pytest.raises if abs(i - j) == 2 else contextlib.nullcontext
             with expected(LinkBroken), linked(MutualTls(a, JOB), MutualTls(b, JOB)):
                 pass
-            one, other = (Gossiping("n", None, secret="s", changed=print) for _ in "ab")
+            one, other = (GossipTransport("n", None, secret="s", changed=print) for _ in "ab")
             one.use_key(a, JOB)
             other.use_key(b, JOB)
             with expected(Rejected):

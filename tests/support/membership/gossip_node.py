@@ -12,12 +12,12 @@ import sys
 
 from reknit.config.discovery.address import split
 from reknit.gossip.preset import PRESETS
-from reknit.worker.agent.cluster.gossiping import Gossiping
+from reknit.worker.agent.gossip_transport import GossipTransport
 
 
 async def main(name: str, host: str, preset: str, seeds: list[str]) -> None:
     """Gossip until stdin is closed."""
-    node = Gossiping(name, PRESETS[preset], secret="s", changed=lambda _: None)
+    node = GossipTransport(name, PRESETS[preset], secret="s", changed=lambda _: None)
     trouble = await node.open(host)
     if trouble:
         sys.exit(trouble)

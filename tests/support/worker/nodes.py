@@ -6,12 +6,22 @@ from dataclasses import replace
 from typing import TypeVar
 
 from reknit.events import Event, Member, TargetsSet, Terms, WorkerRegistered, WorldChanged
-from reknit.worker.agent.decision.actions import Action, Post
 from reknit.worker.agent.decision.decide import decide
-from reknit.worker.agent.decision.detect_stopped_process import Look
-from reknit.worker.agent.decision.inputs import Began, Dying, Exited, Forked, Heard, Input, Ticked
-from reknit.worker.agent.decision.state import Place, fresh
-from reknit.worker.agent.process.incarnation import next_incarnation
+from reknit.worker.agent.decision.frozen_process import Look
+from reknit.worker.agent.decision.state import (
+    Action,
+    Began,
+    Dying,
+    Exited,
+    Forked,
+    Heard,
+    Input,
+    Place,
+    Post,
+    Ticked,
+    fresh,
+    next_incarnation,
+)
 
 T = TypeVar("T")
 JOINED = 10

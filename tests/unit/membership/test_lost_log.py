@@ -6,13 +6,13 @@ import pytest
 
 from reknit.events import AgentJoined, DrainAsked
 from reknit.services.membership.state.view import View
-from reknit.worker.agent.cluster.log_memory import Remembered, missing, remember
+from reknit.worker.agent.decision.broker_outage import EventCache, missing_events, remember
 from support.membership.fake_cluster import JOB, House, Town
 
 
 def lose_log(town: Town, *, service: bool) -> None:
     """The broker comes back empty, and the agents put the run back; `service`: that was started anew too."""
-    known = Remembered(town.run_id)
+    known = EventCache(town.run_id)
     for _, event, _ in town.log:
         known = remember(known, event)
     joined = {e.node: (seq, e) for seq, e, _ in town.log if isinstance(e, AgentJoined)}
@@ -21,7 +21,7 @@ def lose_log(town: Town, *, service: bool) -> None:
     town.ids.clear()
     if service:
         town.houses = [House(View(JOB, "m0"))]
-    for event in missing(known, []):
+    for event in missing_events(known, []):
         town.say(event)
     for seq, event in joined.values():
         values = {name: getattr(event, name) for name in event.__struct_fields__}

@@ -1,1 +1,1 @@
-"""What the agent decides: its reducer and its parts. Pure."""
+"""The decisions of the agent, as pure functions. `decide.py` is the entry point."""

@@ -28,11 +28,28 @@ from reknit.events import (
     WorldChanged,
 )
 
-from . import exits, membership_events, proactive_replacement, ranks, shutdown, starts_in_quarantine
-from .actions import Action, Decision, Fork, Post, Say
-from .detect_stopped_process import follow
-from .inputs import Began, Dying, Exited, Forked, ForkFailed, Heard, Input, Preloaded, Selected, Signalled, Ticked
-from .state import Place, State
+from . import exits, membership, ranks, shutdown
+from .frozen_process import follow
+from .state import (
+    Action,
+    Began,
+    Decision,
+    Dying,
+    Exited,
+    Fork,
+    Forked,
+    ForkFailed,
+    Heard,
+    Input,
+    Place,
+    Post,
+    Preloaded,
+    Say,
+    Selected,
+    Signalled,
+    State,
+    Ticked,
+)
 
 _AS_ASKED = "as asked"
 """Why a node leaves that got a signal."""
@@ -47,8 +64,8 @@ def decide(state: State, told: Input) -> Decision:
     decision = _dispatch(state, told)
     for rule in (
         ranks.reconcile,
-        proactive_replacement.follow,
-        starts_in_quarantine.released,
+        membership.advance_replacements,
+        membership.expire_quarantine,
         _fork_due,
         shutdown.over,
     ):
@@ -97,11 +114,11 @@ def _heard(state: State, told: Heard) -> Decision:  # noqa: PLR0911 - a table
         case WorkerFailed() as event if event.rank >= 0:
             return ranks.on_failure(state, event, told.now)
         case WorldChanged() as event:
-            return membership_events.on_world(state, event, told.now)
+            return membership.on_world(state, event, told.now)
         case TargetsSet() as event:
-            return membership_events.on_targets(state, event, told.now)
+            return membership.on_targets(state, event, told.now)
         case NodeHeld() as event:
-            return starts_in_quarantine.held(state, event, told.ahead, told.now)
+            return membership.on_quarantined(state, event, told.ahead, told.now)
         case JobStopAsked(reason=reason, at_once=at_once) if state.begun or told.seq > state.joined:
             return _stop(state, reason, at_once, told.now)
         case event if told.seq > state.joined:
@@ -115,15 +132,15 @@ def _heard_since_joining(state: State, event: Event, now: float) -> Decision:  #
             return _drain(state, target, reason, now, replaced=replaced)
         case JobScaled():
             # what follows counts also if it is the number that was told before: who was drained since is replaced
-            return Decision(replace(state, target=membership_events.UNTOLD))
+            return Decision(replace(state, target=membership.UNTOLD))
         case WorkerRegistered():
-            return membership_events.on_registered(state, event)
+            return membership.on_registered(state, event)
         case WorkerLeasing():
-            return membership_events.on_leasing(state, event)
+            return membership.on_leasing(state, event)
         case WorkerRefused():
-            return membership_events.on_refused(state, event, now)
+            return membership.on_refused(state, event, now)
         case WorkerUnreachable(lost=True):
-            return membership_events.taken_for_gone(state, event, now)
+            return membership.taken_for_gone(state, event, now)
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _of_worker(state, event)
         case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (state.host, state.pid):
@@ -166,7 +183,7 @@ def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool
     if replaced and state.training_mode != "ring":
         return ranks.restart(state, now, f"{target} was to be replaced")
     if replaced:
-        return proactive_replacement.begin(state, place, now, reason or "as asked")
+        return membership.start_replacement(state, place, now, reason or "as asked")
     place = replace(place, wanted=False)
     return shutdown.ask(state.with_place(place), place, now, state.grace, why).onto((Say(f"{target} leaves: {why}"),))
 
@@ -227,7 +244,7 @@ def _ticked(state: State, told: Ticked) -> Decision:
         decision = Decision(decision.state.with_place(replace(place, stillness=stillness)), decision.do)
         if notice is not None:
             decision = decision.then(*_stuck(state.node, place, notice.state, notice.seconds, told.now))
-    for rule in (membership_events.not_back, shutdown.overdue):
+    for rule in (membership.not_back, shutdown.overdue):
         decision = rule(decision.state, told.now).onto(decision.do)
     return decision
 
@@ -239,7 +256,7 @@ def _stuck(node: str, place: Place, state: str, seconds: float, now: float) -> t
 
 
 def _fork_due(state: State, now: float) -> Decision:
-    if state.mode != "running" or starts_in_quarantine.forbids(state):
+    if state.mode != "running" or membership.quarantine_blocks_forks(state):
         return Decision(state)
     decision = Decision(state)
     for place in state.places:

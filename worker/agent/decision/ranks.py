@@ -24,9 +24,7 @@ from reknit.events import (
 from reknit.status.explain_exit_status import signal_name
 
 from . import shutdown
-from .actions import Decision, Post, StartRanks
-from .inputs import Exited, Selected
-from .state import Place, State, one_more
+from .state import Decision, Exited, Place, Post, Selected, StartRanks, State, one_more
 
 STOPPED_AFTER = 3.0
 """Seconds for which a rank may be stopped by a signal before it counts as failed. A debugger may stop it for longer."""

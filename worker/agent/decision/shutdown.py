@@ -6,8 +6,7 @@ from dataclasses import replace
 
 from reknit.events import AgentLeft, JobFinished
 
-from .actions import Action, AskToLeave, Decision, End, Kill, Post, Say
-from .state import Place, State
+from .state import Action, AskToLeave, Decision, End, Kill, Place, Post, Say, State
 
 REAP_SECONDS = 5.0
 """After SIGKILL: how long until a process counts as one that the kernel does not let go."""

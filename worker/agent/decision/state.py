@@ -1,15 +1,23 @@
-"""What the agent knows: one frozen `State` of the node, one frozen `Place` for each worker it may keep alive."""
+"""The state of the agent's reducer, the inputs that it receives, and the actions that it returns.
+
+All values are immutable. Times are seconds on the agent's monotonic clock.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import signal
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
 from reknit import events
+from reknit.events import Event, RankError, WorldChanged
 
-from .detect_stopped_process import Stillness
+from .frozen_process import Look, Stillness
+
+# ---------------------------------------------------------------------------------------------------------------- State
+
 
 Phase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
 """waiting: to be forked at `due`; forking; alive; ending: asked to leave, killed at `deadline`; killed: SIGKILL sent,
@@ -42,7 +50,7 @@ class Place:
     finished: bool = False  # this process left the step loop with the last step applied
     leaving: bool = False  # this process leaves politely, whoever asked it
     evicted_at: float | None = None  # monotonic second at which a newer world came without this living process
-    stillness: Stillness = field(default_factory=Stillness)  # see `detect_stopped_process`
+    stillness: Stillness = field(default_factory=Stillness)  # see `frozen_process`
     step: int = -1  # last step heard of, -1 for none
     successor: str = ""  # worker that takes its place: this one leaves once that is in the world
     refused: str = ""  # why the job does not let it in
@@ -121,14 +129,14 @@ class State:
         return dataclasses.replace(self, places=tuple(place if p.worker == place.worker else p for p in self.places))
 
 
-def place_id(node: str, index: int) -> str:
+def _place_id(node: str, index: int) -> str:
     """Return the id of a node's worker."""
     return f"{node}-{index}"
 
 
 def fresh(node: str, job: str, run: str, nproc: int, *, grace: float, evict_grace: float, host: str, pid: int) -> State:
     """Return the state of a node whose agent has just started."""
-    places = tuple(Place(place_id(node, i)) for i in range(nproc))
+    places = tuple(Place(_place_id(node, i)) for i in range(nproc))
     return State(node, job, run, grace, evict_grace, places, host=host, pid=pid, target=nproc)
 
 
@@ -142,5 +150,200 @@ def one_more(state: State, now: float) -> tuple[State, str]:
             return state.with_place(dataclasses.replace(place, wanted=True, again=True)), place.worker
         fresh = Place(place.worker, due=now, attempt=place.attempt, incarnation=place.incarnation)
         return state.with_place(dataclasses.replace(fresh, ever_registered=place.ever_registered)), place.worker
-    new = Place(place_id(state.node, len(state.places)), due=now)
+    new = Place(_place_id(state.node, len(state.places)), due=now)
     return dataclasses.replace(state, places=(*state.places, new)), new.worker
+
+
+def next_incarnation(wall_ms: int, attempt: int, last: int) -> int:
+    """Return `wall_ms << 8 | attempt & 255`, or `last + 1` should the wall clock have been set back."""
+    return max((wall_ms << 8) | (attempt & 255), last + 1)
+
+
+# --------------------------------------------------------------------------------------------------------------- Inputs
+
+
+@dataclass(frozen=True, slots=True)
+class Heard:
+    """An event of the job, from the log."""
+
+    event: Event  # what was said
+    seq: int  # its place in the stream
+    now: float  # monotonic seconds
+    ahead: float = 0.0  # what the broker's clock shows, seconds since the epoch, less our monotonic clock
+
+
+@dataclass(frozen=True, slots=True)
+class Began:
+    """The log is read up to our node.joined and beyond: workers may start."""
+
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
+class Forked:
+    """A worker process exists."""
+
+    worker: str
+    incarnation: int
+    pid: int
+    now: float
+    address: str = ""  # The port reserved for a rank process; empty for a ring worker.
+
+
+@dataclass(frozen=True, slots=True)
+class ForkFailed:
+    """No process could be made."""
+
+    worker: str
+    error: str
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
+class Dying:
+    """The kernel has begun to end a worker process; that it was reaped follows."""
+
+    worker: str  # its id
+    pid: int  # of the process
+    now: float  # monotonic seconds
+    others: tuple[str, ...] = ()  # workers here whose processes were sent SIGKILL too
+
+
+@dataclass(frozen=True, slots=True)
+class Exited:
+    """A worker process was reaped."""
+
+    worker: str  # its id
+    pid: int  # which of its processes
+    code: int  # exit status, or minus the signal's number
+    now: float  # monotonic second of the notice
+    out_of_memory: bool = False  # the OOM killer's counter of our cgroup rose
+    machine_short: bool = False  # the machine's rose
+    orphaned: bool = False  # the process that forks this node's workers was ended, and they with it
+    stderr_tail: str = ""  # its last lines on stderr
+    step: int = -1  # last step its heartbeats told, -1 for none
+    log: str = ""  # path of its log
+    error: RankError | None = None  # The exception that a rank reported.
+    stack: str = ""  # The latest Python stack that a rank reported.
+
+
+@dataclass(frozen=True, slots=True)
+class Selected:
+    """The script in a rank process selected a mode."""
+
+    worker: str
+    mode: Literal["restart", "ring"]
+    reason: str
+    now: float
+    uses_network: bool = False  # The script is about to open connections, as opposed to having exited.
+
+
+@dataclass(frozen=True, slots=True)
+class Preloaded:
+    """New processes are now forked with the script's imports already loaded."""
+
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
+class Ticked:
+    """A quarter of a second has passed; how the living workers look."""
+
+    now: float
+    looks: Mapping[str, Look]
+
+
+@dataclass(frozen=True, slots=True)
+class Signalled:
+    """The agent received a signal that stops the node."""
+
+    number: int
+    now: float
+
+
+Input = Heard | Began | Forked | ForkFailed | Dying | Exited | Ticked | Signalled | Selected | Preloaded
+
+
+# -------------------------------------------------------------------------------------------------------------- Actions
+
+
+@dataclass(frozen=True, slots=True)
+class Fork:
+    """Make a process for a worker id, once what its last process left behind is gone."""
+
+    worker: str
+    attempt: int
+    last_incarnation: int
+    behind: bool = False
+    """Others train already: it stands back until it is one of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartRanks:
+    """Start the script in the node's idle processes."""
+
+    world: WorldChanged
+    serve_store: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class AskToLeave:
+    """Ask a process to exit: a ring worker with SIGTERM, and a rank's process group with the node's stop signal."""
+
+    worker: str
+
+
+@dataclass(frozen=True, slots=True)
+class Kill:
+    """SIGKILL to the worker and all that belongs to it."""
+
+    worker: str
+
+
+@dataclass(frozen=True, slots=True)
+class Watch:
+    """Be told at once when the worker's process ends."""
+
+    worker: str
+
+
+@dataclass(frozen=True, slots=True)
+class Post:
+    """Put an event on the log, through the outbox."""
+
+    event: Event
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Say:
+    """A line for people, on stderr."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """The agent's work is done."""
+
+    code: int
+    last_words: str = ""
+
+
+Action = Fork | StartRanks | AskToLeave | Kill | Watch | Post | Say | End
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The next state and what to do."""
+
+    state: State
+    do: tuple[Action, ...] = ()
+
+    def then(self, *do: Action) -> Decision:
+        """Return this decision with more to do."""
+        return Decision(self.state, self.do + do)
+
+    def onto(self, before: tuple[Action, ...]) -> Decision:
+        """Return this decision with something to do first."""
+        return Decision(self.state, before + self.do)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.worker.process.available_memory import free_memory
+from reknit.worker.process.memory import free_memory
 
 _BYTES = 1 << 30
 _SHARE = 4

@@ -20,7 +20,7 @@ from reknit.events import CheckpointRestored
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
 from reknit.sampling.sample_order import SampleSchedule, course_of
 from reknit.worker.process import script_misuse
-from reknit.worker.process.node_memory import Sealed
+from reknit.worker.process.memory import Sealed
 from reknit.worker.ring.ledger_queue import Pending
 from reknit.worker.ring.thread_exchange import Exchange
 from reknit.worker.state import serialization

@@ -1,7 +1,7 @@
 """Copies of the state in the node's memory: a run whose workers were all killed goes on from its last few steps.
 
 All workers have the same state after each step, so none is sent: on each node one worker copies its own, while the next
-step is computed, into memory that the agent keeps (`worker/process/node_memory.py`). A copy counts once that step was
+step is computed, into memory that the agent keeps (`worker/process/memory.py`). A copy counts once that step was
 committed, which the others do only with equal weights.
 """
 
@@ -20,7 +20,7 @@ from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import StateError
 from reknit.worker.collective.resend_result import Committed
 from reknit.worker.process.cpu_priority import stand_back
-from reknit.worker.process.node_memory import Sealed
+from reknit.worker.process.memory import Sealed
 from reknit.worker.state import memory_file, serialization
 from reknit.worker.state.finite_check import weights_are_finite
 from reknit.worker.state.memory_file import MemoryFile

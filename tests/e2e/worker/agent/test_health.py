@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.cluster.http_probes import answer
 from reknit.worker.agent.decision.state import Mode, Place, State
+from reknit.worker.agent.endpoints import probe_response
 
 MEMBER = Place("n-0", phase="alive", registered=True, member=True)
 
@@ -25,4 +25,4 @@ MEMBER = Place("n-0", phase="alive", registered=True, member=True)
 )
 def test_a_node_is_ready_while_a_worker_of_it_takes_part(mode: Mode, place: Place, status: int) -> None:
     state = State("n", "j", "r", 30.0, 30.0, (place,), mode=mode)
-    assert [answer(state, path)[0] for path in ("/readyz", "/livez", "/")] == [status, 200, 404]
+    assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [status, 200, 404]

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from reknit.events import Event, WorkerDying, WorkerExited, WorkerFailed, WorkerFinished, WorkerStarted, WorkerStuck
-from reknit.worker.agent.process.exit_watcher import Deathwatch
+from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import Lifeline
 from support.agents import AgentUnderTest, alive, until
@@ -86,7 +86,7 @@ def test_the_end_of_a_process_is_told_before_there_is_something_to_reap() -> Non
     told: SimpleQueue[str] = SimpleQueue()
     line = made()
     with child(line) as pid:
-        watch = Deathwatch(line, pid)
+        watch = ExitWatcher(line, pid)
         assert watch.begin(lambda: told.put("dying"))
         assert watch.begin(lambda: told.put("dying")), "again is once"
         os.kill(pid, signal.SIGKILL)
@@ -133,7 +133,7 @@ def test_an_exec_is_no_death() -> None:
     line = made()
     heard: SimpleQueue[str] = SimpleQueue()
     with child(line, then=execute) as pid:
-        watch = Deathwatch(line, pid)
+        watch = ExitWatcher(line, pid)
         assert watch.begin(lambda: heard.put("dying"))
         os.write(told, b"x")
         until(lambda: not deathwatches(), "the watch is over")
@@ -147,11 +147,11 @@ def test_an_exec_is_no_death() -> None:
 def test_who_holds_nothing_is_not_watched() -> None:
     line = made()
     with child(line, hold=False) as pid:
-        watch = Deathwatch(line, pid)
+        watch = ExitWatcher(line, pid)
         assert not watch.begin(pytest.fail)
         watch.end()
         assert not watch.begin(pytest.fail)
-    assert not Deathwatch(None, 1).begin(pytest.fail)
+    assert not ExitWatcher(None, 1).begin(pytest.fail)
 
 
 def test_nothing_is_left_after_fifty() -> None:
@@ -160,7 +160,7 @@ def test_nothing_is_left_after_fifty() -> None:
     for number in range(50):
         line = made()
         with child(line) as pid:
-            watch = Deathwatch(line, pid)
+            watch = ExitWatcher(line, pid)
             if number % 3:
                 watch.begin(lambda: None)
             os.kill(pid, signal.SIGKILL)

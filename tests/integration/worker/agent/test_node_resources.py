@@ -12,7 +12,7 @@ import pytest
 
 from reknit.worker.agent import node_resources
 from reknit.worker.agent.node_resources import Disk, figures, pressure, room
-from reknit.worker.process.available_memory import free_memory
+from reknit.worker.process.memory import free_memory
 from support.agents import until
 
 MIB = 1 << 20

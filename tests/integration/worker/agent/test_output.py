@@ -5,8 +5,7 @@ import os
 import threading
 from pathlib import Path
 
-from reknit.worker.agent.process.nonblocking_console import Display
-from reknit.worker.agent.process.output import Log, Output
+from reknit.worker.agent.output import Console, Log, Output
 from support.agents import until
 
 
@@ -26,7 +25,7 @@ class Blocked(io.BytesIO):
 
 def test_lines_that_nobody_takes_are_counted() -> None:
     out, err = Blocked(), io.BytesIO()
-    display = Display(out, err)
+    display = Console(out, err)
     line = b"x" * 1000
     display.line("w", line, error=False)
     assert out.waiting.wait(30)
@@ -41,7 +40,7 @@ def test_lines_that_nobody_takes_are_counted() -> None:
 
 def test_lines_of_a_stream(tmp_path: Path) -> None:
     out, err = io.BytesIO(), io.BytesIO()
-    display = Display(out, err)
+    display = Console(out, err)
     log = Log(str(tmp_path / "logs"), "w0-1")
     fd, end = os.pipe()
     os.set_blocking(fd, False)
@@ -66,7 +65,7 @@ def test_lines_of_a_stream(tmp_path: Path) -> None:
 
 
 def test_a_line_without_an_end_does_not_grow_for_ever(tmp_path: Path) -> None:
-    display = Display(io.BytesIO(), io.BytesIO())
+    display = Console(io.BytesIO(), io.BytesIO())
     fd, end = os.pipe()
     os.set_blocking(fd, False)
     stream = Output(fd, "w", Log("", "w"), display, error=True)

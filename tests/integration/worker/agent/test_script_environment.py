@@ -202,7 +202,7 @@ def test_torch_is_warm_and_nothing_runs_beside_it(make_agent: Make) -> None:
         nproc=2,
         threads=2,
     ).submit()
-    from reknit.worker.agent.process.preload import WARM
+    from reknit.worker.agent.preload import WARM
 
     one.start({"REKNIT_PRELOAD_MODULES": ",".join(WARM)})
     assert one.wait(100.0) == 0, one.told()  # torch takes its time where many tests run at once

@@ -10,7 +10,7 @@ import torch
 from reknit.events import CheckpointRestored
 from reknit.worker.collective.resend_result import Committed
 from reknit.worker.collective.step_agreement import Settled
-from reknit.worker.process.node_memory import NodeMemory, Sealed
+from reknit.worker.process.memory import NodeMemory, Sealed
 from reknit.worker.state import serialization
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.checkpoint import memory_snapshots

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from reknit.events import RingRepaired
-from reknit.worker.agent.cluster import death_notices
+from reknit.worker.agent import broker_outage
 from reknit.worker.process.liveness_lock import Lifeline
 from reknit.worker.training.job_event_listener import JobEventListener
 from support.ring.breaks import SLOTS, calm
@@ -19,7 +19,7 @@ TOTAL = 6
 
 @pytest.fixture
 def rings(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rings]:
-    monkeypatch.setattr(death_notices, "PATIENCE", 0.0)
+    monkeypatch.setattr(broker_outage, "PATIENCE", 0.0)
     made = Rings()
     try:
         for name in "abcd":
@@ -35,7 +35,7 @@ def tell(rings: Rings, dead: str) -> None:
     line.note = shared.generation
     line.sent()
     line.close()
-    notices = death_notices.DeathNotices(shared.context)
+    notices = broker_outage.DeathNotices(shared.context)
     notices.forked(dead, 0, line)
     notices.reaped(0, -9)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from reknit.runtime.errors import StateError
-from reknit.worker.process.node_memory import NodeMemory
+from reknit.worker.process.memory import NodeMemory
 from reknit.worker.state.memory_file import MemoryFile, newest, opened, unchanged
 
 SIZE = 3_000_001

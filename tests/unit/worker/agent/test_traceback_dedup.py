@@ -6,20 +6,18 @@ import io
 import os
 from pathlib import Path
 
-from reknit.worker.agent.process.nonblocking_console import Display
-from reknit.worker.agent.process.output import Log, Output
-from reknit.worker.agent.process.traceback_dedup import Seen, Tracebacks
+from reknit.worker.agent.output import Console, Log, Output, SeenTracebacks, TracebackFilter
 
 BOOM = b'Traceback (most recent call last):\n  File "t.py", line 3, in <module>\n    f(%s)\nValueError: boom'
 
 
-def shown(stream: Tracebacks, text: bytes) -> list[bytes]:
+def shown(stream: TracebackFilter, text: bytes) -> list[bytes]:
     return [line for part in text.split(b"\n") for line in stream.take(part)]
 
 
 def test_the_first_is_whole_the_others_are_a_line() -> None:
-    seen = Seen()
-    first, second = Tracebacks(seen), Tracebacks(seen)
+    seen = SeenTracebacks()
+    first, second = TracebackFilter(seen), TracebackFilter(seen)
     assert shown(first, BOOM % b"x") == (BOOM % b"x").split(b"\n")
     assert shown(second, BOOM % b"x") == [b"ValueError: boom (same error again; see the log)"]
     assert shown(first, BOOM % b"x") == [b"ValueError: boom (same error again; see the log)"]
@@ -27,26 +25,26 @@ def test_the_first_is_whole_the_others_are_a_line() -> None:
 
 
 def test_addresses_make_no_difference() -> None:
-    stream = Tracebacks(Seen())
+    stream = TracebackFilter(SeenTracebacks())
     shown(stream, BOOM % b"<object at 0x7f12ab>")
     assert len(shown(stream, BOOM % b"<object at 0x7f99cd>")) == 1
 
 
 def test_other_lines_pass_at_once_also_when_they_are_the_same() -> None:
-    stream = Tracebacks(Seen())
+    stream = TracebackFilter(SeenTracebacks())
     for _ in range(3):
         assert shown(stream, b"  indented\nValueError: boom\n") == [b"  indented", b"ValueError: boom", b""]
 
 
 def test_a_traceback_that_does_not_end_is_shown_when_the_stream_does() -> None:
-    stream = Tracebacks(Seen())
+    stream = TracebackFilter(SeenTracebacks())
     assert shown(stream, b"Traceback (most recent call last):\n  File x") == []
     assert stream.rest() == [b"Traceback (most recent call last):", b"  File x"]
     assert stream.rest() == []
 
 
 def test_a_new_one_in_the_middle_of_another_and_one_without_end_lose_no_line() -> None:
-    stream = Tracebacks(Seen())
+    stream = TracebackFilter(SeenTracebacks())
     head = b"Traceback (most recent call last):"
     assert shown(stream, head + b"\n  a\n" + head + b"\n  b\nE: x") == [head, b"  a", head, b"  b", b"E: x"]
     endless = shown(stream, head + b"\n" + b"\n".join(b"  %d" % i for i in range(5000)))
@@ -55,7 +53,7 @@ def test_a_new_one_in_the_middle_of_another_and_one_without_end_lose_no_line() -
 
 def test_two_workers_that_fail_alike_and_their_logs(tmp_path: Path) -> None:
     out, err = io.BytesIO(), io.BytesIO()
-    display, seen = Display(out, err), Seen()
+    display, seen = Console(out, err), SeenTracebacks()
     text = BOOM % b"x" + b"\n"
     for worker in ("n-0", "n-1", "n-1"):
         fd, end = os.pipe()
@@ -82,6 +80,6 @@ def test_two_workers_that_fail_alike_and_their_logs(tmp_path: Path) -> None:
 
 
 def test_what_reknit_says_of_a_script_is_shown_once_a_node() -> None:
-    seen = Seen()
+    seen = SeenTracebacks()
     said = b"reknit: the Adam that updates w is not tracked"
-    assert [shown(Tracebacks(seen), said) for _ in range(3)] == [[said], [], []]
+    assert [shown(TracebackFilter(seen), said) for _ in range(3)] == [[said], [], []]

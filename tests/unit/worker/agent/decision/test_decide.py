@@ -18,8 +18,7 @@ from reknit.events import (
     WorkerStuck,
     WorldChanged,
 )
-from reknit.worker.agent.decision.actions import AskToLeave, End, Fork, Kill, Post, Say, Watch
-from reknit.worker.agent.decision.inputs import Dying, Exited, ForkFailed
+from reknit.worker.agent.decision.state import AskToLeave, Dying, End, Exited, Fork, ForkFailed, Kill, Post, Say, Watch
 from support.worker.nodes import TERMS, Node
 
 

@@ -14,8 +14,7 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
 )
-from reknit.worker.agent.decision.actions import AskToLeave, End, Fork, Kill, Say
-from reknit.worker.agent.decision.inputs import Signalled
+from reknit.worker.agent.decision.state import AskToLeave, End, Fork, Kill, Say, Signalled
 from support.worker.nodes import JOINED, Node
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import NodeHeld
-from reknit.worker.agent.decision.actions import Fork, Say
+from reknit.worker.agent.decision.state import Fork, Say
 from support.worker.nodes import Node
 
 AHEAD = 1.7e9

@@ -16,8 +16,7 @@ from reknit.events import (
     WorkerRefused,
     WorkerStarted,
 )
-from reknit.worker.agent.decision.actions import Action, End, Fork
-from reknit.worker.agent.decision.inputs import ForkFailed, Signalled
+from reknit.worker.agent.decision.state import Action, End, Fork, ForkFailed, Signalled
 from support.worker.nodes import Node
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import DrainAsked
-from reknit.worker.agent.decision.actions import AskToLeave, End, Fork, Say
+from reknit.worker.agent.decision.state import AskToLeave, End, Fork, Say
 from support.worker.nodes import Node
 
 ASKED = DrainAsked(target="w0-0", reason="it leaks", replace=True)

@@ -7,12 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.status.explain_exit_status import in_words, signal_name
-from reknit.worker.agent.cluster.contact import Contact
-from reknit.worker.agent.decision.detect_stopped_process import Look, Notice, Stillness, follow
-from reknit.worker.agent.decision.restart import after_exit, pause_after
-from reknit.worker.agent.process.incarnation import next_incarnation
-from reknit.worker.agent.process.intra_op_threads import choose
-from reknit.worker.process.foreign_launcher_env import strays
+from reknit.worker.agent.decision.broker_outage import OutageReporter
+from reknit.worker.agent.decision.exits import after_exit, pause_after
+from reknit.worker.agent.decision.frozen_process import Look, Notice, Stillness, follow
+from reknit.worker.agent.decision.state import next_incarnation
+from reknit.worker.process.environment import choose_threads, foreign_variables
 
 
 @given(st.integers(0, 2**41), st.integers(0, 1000), st.integers(0, 2**50))
@@ -39,7 +38,7 @@ ONE = "the same for any number of workers, so that the weights are; --threads fo
     ],
 )
 def test_threads(asked: int, environ: dict[str, str], number: int, why: str) -> None:
-    got = choose(asked, environ)
+    got = choose_threads(asked, environ)
     assert (got.number, got.why) == (number, why)
 
 
@@ -54,7 +53,7 @@ def test_strays_are_the_other_launchers_words() -> None:
         "RANKING",
         "REKNIT_X",
     ]
-    assert strays(names) == ("MASTER_ADDR", "RANK", "SLURM_PROCID", "TORCHELASTIC_RUN_ID")
+    assert foreign_variables(names) == ("MASTER_ADDR", "RANK", "SLURM_PROCID", "TORCHELASTIC_RUN_ID")
 
 
 @pytest.mark.parametrize(
@@ -143,7 +142,7 @@ def test_every_state_has_a_signal_name() -> None:
 
 
 def test_a_broker_that_is_away_is_said_once_and_its_return() -> None:
-    contact, said = Contact(), []
+    contact, said = OutageReporter(), []
     for tick in range(100):
         at = tick * 0.25
         # a restart of half a second, then an outage of ten

@@ -1,1 +1,0 @@
-"""Whatever way agent or worker ends, nothing of it stays behind."""

@@ -1,1 +1,0 @@
-"""Starting and following the processes of workers."""
