@@ -32,8 +32,7 @@ from harness.offspring import Offspring
 from reknit.bus.bus import Received
 from reknit.events import LeaseGranted, ShardsReported, WorkerStarted
 from reknit.leases import ranges
-from reknit.leases.job_leases import Leases, see
-from reknit.leases.results import READ, results_of
+from reknit.leases.state import READ, Leases, results_of, see
 from reknit.worker.state.value_bytes import from_bytes
 
 BAR_MS = 50.0

@@ -21,8 +21,8 @@ from typing import Any
 
 from harness.job import NAME, SCRIPTS
 from harness.offspring import Offspring
+from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
-from reknit.config.discovery.address import split
 from reknit.events import heartbeats
 
 BEAT = heartbeats.INTERVAL

@@ -10,10 +10,10 @@ from typing import Any
 
 from reknit.bus.bus import Bus
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.local_copies import note_uploaded, note_whole
+from reknit.checkpoint.local_cache import note_uploaded, note_whole
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.object_store import folder_at
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed
 from reknit.runtime import log, msgpack_codec, telemetry
 from reknit.runtime.errors import CheckpointError, StoreUnreachable

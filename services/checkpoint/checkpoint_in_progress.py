@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, assign, file_numbers
 from reknit.events import CheckpointHeld, CheckpointWritten
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 
 PATIENCE = 60.0  # seconds without a new file until a checkpoint is given up
 PATIENCE_UPLOAD = 600.0

@@ -13,7 +13,7 @@ import xxhash
 
 from reknit.checkpoint import policy
 from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, checkpoint_id
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,

@@ -10,7 +10,7 @@ from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, remove_directory, tidy
 from reknit.checkpoint.manifest import PIN, Manifest, list_manifests, parse_directory
 from reknit.checkpoint.policy import expendable
-from reknit.checkpoint.storage_interface import Folder
+from reknit.checkpoint.storage import Folder
 from reknit.runtime.errors import CheckpointError
 
 

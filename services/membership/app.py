@@ -15,7 +15,7 @@ import socket
 from typing import Any
 
 from reknit.bus.bus import Bus
-from reknit.config.discovery.address import split
+from reknit.config.address import split
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError

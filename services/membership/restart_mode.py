@@ -34,8 +34,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
-from reknit.runtime.wording import counted
-from reknit.status.explain_exit_status import in_words
+from reknit.runtime.formatting import counted
+from reknit.status.exit_status import in_words
 
 from .detection.evidence_kinds import observe
 from .detection.failure_detector import reach

@@ -11,8 +11,8 @@ from pathlib import Path
 import uvicorn
 from starlette.applications import Starlette
 
-from reknit.config.discovery.address import join
-from reknit.config.discovery.address_family import family_of, loopback
+from reknit.config.address import join
+from reknit.config.address_family import family_of, loopback
 from reknit.config.home import write_private
 from reknit.config.settings import MonitorSettings
 from reknit.config.value_types import Port, convert

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from reknit.events import Alert, AnyPulse, Event, WorkerHeartbeat
 from reknit.service_runner.reducer_types import ReducerInput
-from reknit.status.fold import hear_all, see
+from reknit.status.reducer import hear_all, see
 from reknit.status.status import Key, Status
 
 from .alerts.lifecycle import PendingAlerts

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 import xxhash
 
 from reknit.events import Event, LeaseGranted, NodeHeartbeat, Range, ShardsPlanned, WorkerHeartbeat
-from reknit.leases import job_leases
-from reknit.runtime.wording import counted
+from reknit.leases import state
+from reknit.runtime.formatting import counted
 from reknit.sampling.micro_batch_assignment import split
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_on_the_way
 
@@ -33,7 +33,7 @@ def decide(view: View, told: ReducerInput) -> Decision[View]:
         return Decision(view)
     if isinstance(event, Event):
         view = see(view, event, told.seq, told.trace)
-        leases = job_leases.see(view.leases, event)
+        leases = state.see(view.leases, event)
         if leases is not view.leases:
             granted = told.seq if isinstance(event, LeaseGranted) else 0  # always another object then
             view = dataclasses.replace(view, leases=leases, granted_seq=max(granted, view.granted_seq))

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 
 from reknit.events import Grant, JobFinished, LeaseGranted, Spans
 from reknit.leases import ranges
-from reknit.leases.job_leases import Leases
-from reknit.leases.lease_state import Lease, why_set_aside
+from reknit.leases.state import Lease, Leases, why_set_aside
 from reknit.service_runner.reducer_types import Publication
 
 HOPELESS = 4

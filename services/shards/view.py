@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.config.discovery import labels
+from reknit.config import labels
 from reknit.events import (
     AgentJoined,
     CheckpointRestored,
@@ -20,7 +20,7 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.leases.job_leases import Leases
+from reknit.leases.state import Leases
 from reknit.run import lifecycle
 from reknit.sampling.sample_order import SampleSchedule, known_course
 

@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from reknit.events import NodeHeld
-from reknit.gossip.preset import TRAIN, Preset
+from reknit.gossip.config import TRAIN, Preset
 from reknit.services.membership.detection.failure_batching import LONGEST_BURST
 from support.simulation.cluster import Cluster
 from support.simulation.fault_spec import parse

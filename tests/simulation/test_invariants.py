@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from reknit.events import WorldChanged
-from reknit.gossip.members import view as gossip_view
-from reknit.gossip.members.rumour import State, said
-from reknit.launcher.broker.nats_server import MAX_PAYLOAD
+from reknit.gossip import members
+from reknit.gossip.members import State, said
+from reknit.launcher.embedded_broker import MAX_PAYLOAD
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state.view import View
@@ -118,7 +118,7 @@ def test_the_dead_that_come_back() -> None:
 
 def test_a_view_that_forgets_what_is_newer(monkeypatch: pytest.MonkeyPatch) -> None:
     """A refuted suspicion kills after all if any statement overwrites any other."""
-    monkeypatch.setattr(gossip_view, "newer", lambda rumour, than: than is None or rumour.rank != than.rank)
+    monkeypatch.setattr(members, "newer", lambda rumour, than: than is None or rumour.rank != than.rank)
     outcome = play(Scenario.parse("nodes 16\nat 0 loss 5%\nat 0 starve 20% for 30\nat 3 mute 2 for 12"), 3)
     assert "views only get newer" in {v.rule for v in outcome.violations}
 

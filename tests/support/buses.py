@@ -11,7 +11,7 @@ from pathlib import Path
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobScaled
-from reknit.launcher.broker.nats_server import Broker, binary
+from reknit.launcher.embedded_broker import Broker, binary
 
 DEADLINE = 30.0
 """Seconds after which a test gives up waiting; nothing is ever expected to need nearly that long."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from reknit.checkpoint.latest import newest
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     Manifest,
@@ -19,7 +20,6 @@ from reknit.checkpoint.manifest import (
     verify,
     write_manifest,
 )
-from reknit.checkpoint.newest import newest
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.worker.state.chunk_writer import Writer

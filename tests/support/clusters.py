@@ -17,7 +17,7 @@ from typing import Any, Self
 from reknit.bus.connection import Connection
 from reknit.bus.key_login import KeyLogin
 from reknit.config.child_process_env import Endpoint
-from reknit.launcher.broker.nats_server import binary
+from reknit.launcher.embedded_broker import binary
 from reknit.runtime.errors import ReknitError
 from reknit.security import authority
 from reknit.security.key_file import key_path

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from reknit.bus.connection import Connection
 from reknit.bus.key_login import KeyLogin
+from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
-from reknit.config.discovery.address import split
 from reknit.security import authority
 from reknit.security.key_file import key_path
 

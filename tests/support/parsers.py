@@ -39,13 +39,12 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.bus import jetstream
     from reknit.bus.envelope import opened
     from reknit.checkpoint import manifest, restore
-    from reknit.checkpoint.formats import find_weight_files, state_dicts
+    from reknit.checkpoint.formats import state_dicts, weight_files
     from reknit.checkpoint.tensor_layout import Index
-    from reknit.config import home, resolve, scaling_goal
-    from reknit.config.discovery import address, host_list, labels
+    from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
-    from reknit.gossip.packets.codec import Seal
-    from reknit.gossip.packets.message import Packet
+    from reknit.gossip.codec import Seal
+    from reknit.gossip.messages import Packet
     from reknit.launcher import preemption, trace_files
     from reknit.runtime import msgpack_codec as codec
     from reknit.runtime.errors import MALFORMED, ReknitError
@@ -255,7 +254,7 @@ def key(data: bytes) -> None:
 
 
 def weights_index(data: bytes) -> None:
-    found = find_weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
+    found = weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
     assert all(".." not in part.relative_to(FOLDER).parts for part in found)
 
 

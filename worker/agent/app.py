@@ -22,16 +22,16 @@ import psutil
 
 from reknit.bus.bus import Bus, Received
 from reknit.config import socket_folder
+from reknit.config.address import split
 from reknit.config.child_process_env import AGENT, AgentContext, from_env
-from reknit.config.discovery.address import split
 from reknit.events import AgentJoined, AnyPulse, ImportsRecorded, JobSubmitted, NodeHeartbeat, WorkerHeartbeat
-from reknit.gossip.happening import Happening
-from reknit.gossip.preset import PRESETS
+from reknit.gossip.config import PRESETS
+from reknit.gossip.dissemination import Happening
 from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
+from reknit.runtime.formatting import some
 from reknit.runtime.prctl import adopt_orphans
-from reknit.runtime.wording import some
 from reknit.worker.process import liveness_lock, packages_to_preload
 from reknit.worker.process.environment import choose_threads, foreign_variables
 from reknit.worker.process.memory import NodeMemory

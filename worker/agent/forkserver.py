@@ -23,7 +23,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any
 
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 from reknit.worker.process import packages_to_preload
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store

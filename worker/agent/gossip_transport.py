@@ -13,12 +13,11 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from reknit.config.discovery.address import Address, join
-from reknit.gossip.gossip import Gossip
-from reknit.gossip.happening import Happening
-from reknit.gossip.identity import Self
-from reknit.gossip.packets.codec import Seal
-from reknit.gossip.preset import Preset
+from reknit.config.address import Address, join
+from reknit.gossip.codec import Seal
+from reknit.gossip.config import Preset, Self
+from reknit.gossip.dissemination import Happening
+from reknit.gossip.protocol import Gossip
 from reknit.runtime import log
 from reknit.runtime.errors import WireError
 from reknit.security.key_file import read_key

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
+from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
-from reknit.config.discovery.address import join
 from reknit.events import JobSubmitted, RankError, WorkerHeartbeat, WorldChanged
 from reknit.worker.restart import channel, output
 from reknit.worker.restart.channel import Progress

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from reknit.bus.bus import Bus
 from reknit.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
 from reknit.runtime import telemetry
-from reknit.status.explain_exit_status import in_words
+from reknit.status.exit_status import in_words
 
 from .decision.state import Post
 

@@ -26,7 +26,7 @@ from torch.utils.data import (
     default_collate,
 )
 
-from reknit.events.parts import Order
+from reknit.events.common import Order
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
 from reknit.sampling.sample_order import SampleSchedule, slot_seed

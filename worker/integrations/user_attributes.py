@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class
 from reknit.worker.state.tracked import Tracked

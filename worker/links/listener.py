@@ -15,8 +15,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from reknit.config.discovery.address import join
-from reknit.config.discovery.address_family import family_of
+from reknit.config.address import join
+from reknit.config.address_family import family_of
 from reknit.runtime import log
 
 from . import peer_authentication

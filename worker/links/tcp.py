@@ -16,7 +16,7 @@ import struct
 import time
 from collections.abc import Callable
 
-from reknit.config.discovery.address import split
+from reknit.config.address import split
 from reknit.runtime import log
 
 POLL_INTERVAL = 0.05

@@ -8,8 +8,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
+from reknit.config.address import split
 from reknit.config.child_process_env import RankOptions
-from reknit.config.discovery.address import split
 from reknit.events import WorldChanged
 from reknit.runtime.errors import UsageError
 

@@ -11,7 +11,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Sequence
 
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Range, Terms, WorkerRefused
 from reknit.runtime.errors import RefusedByJob

@@ -25,9 +25,9 @@ from pathlib import Path
 import msgspec
 import xxhash
 
-from reknit.checkpoint.local_copies import PRIVATE, folder_here, forget_older
+from reknit.checkpoint.local_cache import PRIVATE, folder_here, forget_older
 from reknit.checkpoint.manifest import INDEX_NUMBER, chunk_file, directory_name
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Index, chunk_count, chunk_span
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log

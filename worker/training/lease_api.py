@@ -15,7 +15,7 @@ import xxhash
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import WorkerLeasing
 from reknit.events.subjects import valid_name
-from reknit.leases.results import READ, results_of
+from reknit.leases.state import READ, results_of
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.process import mode, packages_to_preload, sigterm
 

@@ -14,7 +14,7 @@ from reknit.bus.follow import Follow
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Grant, LeaseGranted, ResultsGiven, ShardResult, ShardsReported, WorkerLeasing
 from reknit.runtime.errors import ControlPlaneUnreachable, ShardsFailed, UsageError
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 from reknit.worker.process.failure import Left
 
 from .current_session import Live

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class, variables, walk
 from reknit.worker.process.script_snapshot import is_the_users

@@ -11,9 +11,9 @@ import functools
 from collections.abc import Mapping, Sequence
 
 from reknit.events import Evidence, Member, WorkerHeartbeat
-from reknit.gossip.detection.reach_verdict import Count, count, observers
-from reknit.gossip.preset import PRESETS, TRAIN, Preset
-from reknit.runtime.wording import some
+from reknit.gossip.config import PRESETS, TRAIN, Preset
+from reknit.gossip.observers import Count, count, observers
+from reknit.runtime.formatting import some
 from reknit.services.membership.state.phi import SLOW
 from reknit.services.membership.state.view import LocalObservations, LogState, Worker, node_key
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from reknit.config.discovery import match
+from reknit.config import host_list
 from reknit.events import ListedHost
 from reknit.services.membership.ring.topology import natural
 from reknit.services.membership.state.view import LogState, Node
@@ -18,7 +18,7 @@ from reknit.services.membership.state.view import LogState, Node
 
 def place(nodes: Mapping[str, Node], hosts: Sequence[ListedHost]) -> dict[str, Node]:
     """Return the nodes with the host of the list that each is on."""
-    listed = match.Listed(hosts)
+    listed = host_list.Listed(hosts)
     return {name: _on(node, listed.find(node.node, node.host, node.labels)) for name, node in nodes.items()}
 
 
@@ -35,7 +35,7 @@ def unlisted(record: LogState) -> tuple[Node, ...]:
     off = [n for n in there if n.on is None and not n.draining]
     if not off or all(n.on is None for n in there):
         return ()
-    if not match.unresolved(record.hosts, (n.on for n in there)):
+    if not host_list.unresolved(record.hosts, (n.on for n in there)):
         return tuple(off)
     names = {host.host for host in record.hosts}
     return tuple(n for n in off if n.listed_as and n.listed_as not in names)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from reknit.events import Evidence, Member, TargetsSet, WorldChanged
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 from reknit.services.membership.detection.evidence_kinds import observe
 from reknit.services.membership.detection.failure_batching import gone_due, relink_due, removable
 from reknit.services.membership.detection.failure_detector import Verdict

@@ -8,7 +8,7 @@ from reknit.events import Evidence, Member
 from reknit.services.membership.detection.failure_detector import Verdict
 from reknit.services.membership.state.damping import Kept
 from reknit.services.membership.state.view import LogState, Worker
-from reknit.status.describe_worker_counts import headcount
+from reknit.status.worker_counts import headcount
 
 _LISTED = 4
 _BRIEFLY = {

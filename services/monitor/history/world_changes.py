@@ -26,7 +26,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 MOST_CHANGES = 500
 MOST_SIGNS = 40  # of what was seen lately

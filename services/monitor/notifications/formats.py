@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import xxhash
 
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 from reknit.status.alerts import AlertGroup, grouped
 
 from .notice import SEVERITIES, Notice

@@ -6,7 +6,7 @@ import msgspec
 
 from reknit.events import Event, JobStopAsked
 from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.status import validate_request
+from reknit.status import requests
 from reknit.status.status import Status
 
 FROM_PAGE = "asked on the page"
@@ -35,16 +35,16 @@ def event_of(asked: Asked, status: Status, now: float) -> tuple[Event, str]:
         raise UsageError(f"nobody runs job {status.job!r} now")
     match asked.what:
         case "drain":
-            return validate_request.drain(status, asked.target, FROM_PAGE), f"{asked.target} is asked to leave"
+            return requests.drain(status, asked.target, FROM_PAGE), f"{asked.target} is asked to leave"
         case "scale":
-            return validate_request.scale(status, asked.workers), f"asked for {asked.workers} workers"
+            return requests.scale(status, asked.workers), f"asked for {asked.workers} workers"
         case "checkpoint":
-            return validate_request.checkpoint(status, FROM_PAGE), "a checkpoint is asked for"
+            return requests.checkpoint(status, FROM_PAGE), "a checkpoint is asked for"
         case "stop":
             return JobStopAsked(reason=FROM_PAGE), "the run is asked to stop, after a last checkpoint"
         case "silence":
             seconds = min(max(asked.seconds, 0.0), LONGEST)
-            event = validate_request.silence(asked.alert, asked.target, seconds=seconds, now=now, reason=FROM_PAGE)
+            event = requests.silence(asked.alert, asked.target, seconds=seconds, now=now, reason=FROM_PAGE)
             return event, f"{asked.alert} is silenced"
     raise UsageError(f"there is no action {asked.what!r}")
 

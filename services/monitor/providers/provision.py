@@ -8,7 +8,7 @@ from reknit.events import DrainAsked
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 from .command import Command
 from .kubernetes import Kubernetes

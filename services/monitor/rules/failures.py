@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
-from reknit.status.explain_exit_status import last_line
+from reknit.status.exit_status import last_line
 
 from .rule import Rule
 

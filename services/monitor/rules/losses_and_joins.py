@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
-from reknit.status.describe_worker_counts import TO_GET_ONE
 from reknit.status.json_report import learning_in_words
+from reknit.status.worker_counts import TO_GET_ONE
 
 from .rule import Rule
 

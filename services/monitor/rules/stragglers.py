@@ -9,8 +9,8 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable
 
-from reknit.config.discovery.labels import speed_of
-from reknit.runtime.wording import counted
+from reknit.config.labels import speed_of
+from reknit.runtime.formatting import counted
 from reknit.sampling.micro_batch_assignment import soonest
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View

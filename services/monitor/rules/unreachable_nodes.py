@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.gossip.detection.reach_verdict import count, observers
-from reknit.gossip.preset import TRAIN
+from reknit.gossip.config import TRAIN
+from reknit.gossip.observers import count, observers
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.view import View
 

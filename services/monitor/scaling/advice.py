@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from reknit.config.scaling_goal import Goal, parse
 from reknit.events import NodesAsked
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 from reknit.service_runner.reducer_types import Publication
 from reknit.services.monitor.alerts.finding import Finding
 from reknit.services.monitor.providers.provider import Wanted

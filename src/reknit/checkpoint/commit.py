@@ -11,7 +11,6 @@ import msgspec
 from reknit.runtime.atomic_file import sync_directory
 from reknit.runtime.errors import CheckpointError
 
-from .commit_numbers_in_store import claim
 from .delete import tidy
 from .manifest import (
     MANIFEST,
@@ -23,7 +22,7 @@ from .manifest import (
     write_manifest,
 )
 from .object_store import ObjectPath
-from .storage_interface import Folder
+from .storage import Folder, claim
 
 
 def commit(root: Folder, draft: Manifest) -> Manifest:

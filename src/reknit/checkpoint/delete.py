@@ -12,7 +12,7 @@ from reknit.runtime.atomic_file import TEMP_SUFFIX, sync_directory
 from reknit.runtime.errors import CheckpointError
 
 from .manifest import MANIFEST, PIN, is_checkpoint_file, read_manifest
-from .storage_interface import Folder
+from .storage import Folder
 
 
 def delete(path: Folder) -> None:

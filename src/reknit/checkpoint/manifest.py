@@ -6,7 +6,7 @@
         manifest.json                           {"hash": …, "manifest": …}: from now on the checkpoint exists
         pinned                                  optional, empty: retention keeps it
 
-There is no pointer to "the latest": the newest is found by listing manifests (`newest`). Newest means the highest
+There is no pointer to "the latest": the newest is found by listing manifests (`latest`). Newest means the highest
 `number`, which counts a job's checkpoints in the order they were committed; not the highest step (a run that fell back
 goes on from a lower one), not the time (clocks differ). Which runs' checkpoints count, `lineage` says.
 """
@@ -26,8 +26,7 @@ from reknit.events import Part, Terms
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError
 
-from .commit_numbers_in_store import missed
-from .storage_interface import Folder
+from .storage import Folder, missed
 
 FORMAT = 1
 MANIFEST = "manifest.json"

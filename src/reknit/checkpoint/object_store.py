@@ -24,7 +24,7 @@ from typing import Any
 from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
 
-from .storage_interface import Folder, is_address
+from .storage import Folder, is_address
 
 PATIENCE = 120.0
 """Seconds for which a store may be away before an operation on it fails."""

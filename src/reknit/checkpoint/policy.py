@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from .lineage import lines
 from .manifest import Listed, Manifest
-from .storage_interface import Folder
+from .storage import Folder
 
 SHORTEST = 10.0
 """The minimum number of seconds between two checkpoints whose interval is derived from their cost."""

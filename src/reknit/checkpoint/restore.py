@@ -13,9 +13,9 @@ import xxhash
 
 from reknit.runtime.errors import MALFORMED, CheckpointError, ReknitError
 
+from .latest import newest
 from .manifest import Manifest, StoredFile, check_file, read_manifest
-from .newest import newest
-from .storage_interface import Folder
+from .storage import Folder
 from .tensor_layout import Entry, Index, Layout, chunk_span
 
 _AT_ONCE = 4  # files: one is checked while others are waited for

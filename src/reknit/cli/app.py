@@ -13,7 +13,7 @@ from typing import Annotated, ParamSpec
 import typer
 
 from reknit.launcher import output
-from reknit.launcher.explain_os_error import refused
+from reknit.launcher.os_errors import refused
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.non_utf8_text import as_they_come
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from reknit.leases import progress as leases
-from reknit.runtime.wording import counted, sized, some
-from reknit.status.describe_worker_counts import in_words
+from reknit.runtime.formatting import counted, sized, some
 from reknit.status.json_report import inexact_in_words
+from reknit.status.worker_counts import in_words
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")

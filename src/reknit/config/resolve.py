@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.runtime.wording import did_you_mean, nearest
+from reknit.runtime.formatting import did_you_mean, nearest
 
 from .settings import GROUPS, NAMES, Settings, about, doc_of, env_names, flag_of, masked
 from .value_types import InvalidValueError, convert

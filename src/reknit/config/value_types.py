@@ -17,9 +17,8 @@ from msgspec import Meta
 
 from reknit.events.subjects import MAX_NAME
 
-from . import scaling_goal
-from .discovery import labels
-from .discovery.read_hosts import source_of
+from . import labels, scaling_goal
+from .host_discovery import source_of
 
 MAX_NODE = 56  # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
 _MAX_INT = 2**31 - 1

@@ -27,6 +27,22 @@ from .checkpoint import (
     CheckpointWritten,
     TrainerSaveProgress,
 )
+from .common import (
+    Content,
+    Event,
+    Evidence,
+    EvidenceSource,
+    ListedHost,
+    Member,
+    Mode,
+    Part,
+    Pulse,
+    Range,
+    RankError,
+    Scores,
+    SlotNotFinite,
+    Terms,
+)
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
 from .heartbeats import NodeHeartbeat, Stall, WorkerHeartbeat
 from .job import (
@@ -54,22 +70,6 @@ from .lease import (
     Taken,
 )
 from .node import AgentJoined, AgentLeft, NodeHeld, NodeReady
-from .parts import (
-    Content,
-    Event,
-    Evidence,
-    EvidenceSource,
-    ListedHost,
-    Member,
-    Mode,
-    Part,
-    Pulse,
-    Range,
-    RankError,
-    Scores,
-    SlotNotFinite,
-    Terms,
-)
 from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .worker import (

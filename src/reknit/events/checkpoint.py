@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .parts import Event
+from .common import Event
 
 
 class CheckpointRequested(Event, frozen=True, tag="checkpoint.requested"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .parts import Event, Scores
+from .common import Event, Scores
 
 
 class EvaluationPart(Event, frozen=True, tag="evaluation.part"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Part, Pulse
+from .common import Part, Pulse
 
 INTERVAL = 0.25  # seconds between two heartbeats
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event, ListedHost, Mode
+from .common import Event, ListedHost, Mode
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):

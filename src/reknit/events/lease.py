@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .parts import Event, Part
+from .common import Event, Part
 
 Spans = tuple[tuple[int, int], ...]
 """Numbers of shards as ranges `[first, end)`, in ascending order, without overlap."""

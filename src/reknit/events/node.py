@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event, Member
+from .common import Event, Member
 
 
 class AgentJoined(Event, frozen=True, tag="node.joined"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event
+from .common import Event
 
 
 class RingBroken(Event, frozen=True, tag="ring.broken"):

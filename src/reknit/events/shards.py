@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .parts import Event, Part, Range, SlotNotFinite
+from .common import Event, Part, Range, SlotNotFinite
 
 
 class ShardsPlanned(Event, frozen=True, tag="shards.planned"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event, RankError, Terms
+from .common import Event, RankError, Terms
 
 
 class WorkerStarted(Event, frozen=True, tag="worker.started"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .parts import Event, Evidence, Member
+from .common import Event, Evidence, Member
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):

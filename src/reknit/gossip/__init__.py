@@ -1,5 +1,5 @@
-"""Gossip between agents: who is there, seen by the neighbours, without a broker. It uses the core alone.
+"""Failure detection between agents that does not depend on the broker: SWIM with Lifeguard, and observer rings.
 
-`gossip.Gossip` is the whole protocol without a socket, a clock or a thread: packets and timers go in, packets and
-happenings come out. The same class runs in the simulator and behind a UDP socket.
+`protocol.Gossip` implements the protocol without sockets, clocks or threads. It takes packets and timer calls, and
+returns packets and events. The same class runs in the simulator and behind an agent's UDP socket.
 """

@@ -19,17 +19,16 @@ from pathlib import Path
 
 from reknit.bus.bus import Bus
 from reknit.config import child_process_env
+from reknit.config.address import join
+from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.discovery.address import join
-from reknit.config.discovery.address_family import loopback
 from reknit.config.home import ControlFolder, JobFolder, Mark
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 from reknit.security.key_file import read_key
 from reknit.service_runner.service import INSTANCE, JOB, PING
 
-from . import find_or_start_broker
-from .broker.broker_files import Credentials
-from .broker.nats_server import Broker
+from . import broker_lookup
+from .embedded_broker import Broker, Credentials
 from .job_reader import who_answers
 from .process_supervisor import ProcessSupervisor, module
 
@@ -125,16 +124,12 @@ class ControlPlane:
         assert self.folder is not None
         self._host = host or self._host
         # somebody who only reads is soon done
-        patience = (
-            find_or_start_broker.PATIENCE
-            if patient and self.folder.holder().startswith(find_or_start_broker.READ)
-            else 0.3
-        )
+        patience = broker_lookup.PATIENCE if patient and self.folder.holder().startswith(broker_lookup.READ) else 0.3
         if not self._held.enter_context(self.folder.control(who, wait=patience)):
             self._held.close()
             return False
         try:
-            self._broker = find_or_start_broker.start_broker(
+            self._broker = broker_lookup.start_broker(
                 self.folder,
                 host=self._host,
                 port=port or self._port,
@@ -259,7 +254,7 @@ class ControlPlane:
         if self.ours and self._broker is not None:
             if not self._broker.alive:
                 self._say("the broker died; starting it again (training goes on meanwhile)", True)
-                find_or_start_broker.wait_for_store(self.folder.store)
+                broker_lookup.wait_for_store(self.folder.store)
                 self._broker.start()
             self._broker.reload()
             return False

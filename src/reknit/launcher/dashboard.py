@@ -16,8 +16,8 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode
 
 from reknit.config import child_process_env
-from reknit.config.discovery.address import join
-from reknit.config.discovery.address_family import loopback
+from reknit.config.address import join
+from reknit.config.address_family import loopback
 from reknit.config.settings import Settings
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.prctl import mortal

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from reknit.bus.bus import Bus
-from reknit.config.discovery.read_hosts import Source, read
-from reknit.config.discovery.watch import Watch
+from reknit.config.host_discovery import Source, Watch, read
 from reknit.events import HostsListed, ListedHost
 
 from .observer import Observer

@@ -1,6 +1,7 @@
-"""Looking at a job: which one is meant, and its log by whatever way there is.
+"""Finds the job that a command refers to, and reads its event log and status, whether or not the job is still running.
 
-Used like this: `async with looking(settings, name) as look: log = await look.log()`.
+async with looking(settings, name) as reader:
+    log = await reader.log()
 """
 
 from __future__ import annotations
@@ -8,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
@@ -18,11 +20,15 @@ from reknit.config.settings import Settings
 from reknit.events import AnyPulse, JobFinished, JobSubmitted, WorkerHeartbeat
 from reknit.events.subjects import valid_name
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
-from reknit.runtime.wording import did_you_mean
+from reknit.runtime.formatting import did_you_mean
 from reknit.security.key_file import ALL_JOBS, read_key
+from reknit.status.json_report import report
+from reknit.status.reducer import hear, see
+from reknit.status.status import Status
 
-from . import find_or_start_broker, output
+from . import broker_lookup, output
 
+_LISTEN = 0.6
 T = TypeVar("T")
 SOURCE = "cli"
 ANSWER = 0.4  # seconds that a node's launcher gets to say that it is there
@@ -93,12 +99,12 @@ async def looking(settings: Settings) -> AsyncIterator[JobReader]:
     home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
     folder = None if control.nats or _of_others(home, name) else folder_here(home, name)
     if folder is not None:
-        with find_or_start_broker.reading(home, folder) as (found, live):
+        with broker_lookup.reading(home, folder) as (found, live):
             endpoint = found.acting_as("", folder.name)
             async with _connected(endpoint) as bus:
                 yield JobReader(bus, folder.name, folder, live, endpoint)
         return
-    known = find_or_start_broker.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
+    known = broker_lookup.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
     if known is None:
         raise unknown(name, [job.name for job in home.jobs()])
     only = read_key(known.key).job if known.key else ALL_JOBS
@@ -196,3 +202,49 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
         yield bus
     finally:
         await bus.close()
+
+
+async def status_of(look: JobReader) -> tuple[Status, bool]:
+    """Fold a job's log and heartbeats; True if a launcher of it is there."""
+    found = Status(look.job)
+    for received in await look.log():
+        found = see(found, received.event, time.monotonic(), received.time, received.seq)
+    if found.finished is not None:
+        return found, False
+    pulses = await look.pulses(_LISTEN)
+    for pulse in pulses:
+        found = hear(found, pulse, time.monotonic())
+    live = bool(pulses) or bool(await look.alive(list(found.nodes)))
+    return found, live
+
+
+def told_of(found: Status, *, live: bool) -> dict[str, Any]:
+    """A job's state as plain values; a run that nobody runs any more is `interrupted`."""
+    told = report(found, time.monotonic() if live else None)
+    if not live and found.spec is not None and found.finished is None:
+        told["state"] = "interrupted"
+    return told
+
+
+@contextlib.asynccontextmanager
+async def acting(settings: Settings, *, must_live: bool = True) -> AsyncIterator[tuple[JobReader, Status, bool]]:
+    """Reach a job whose run is not over, to say something to its log; who has to do it hears it there.
+
+    Gives the job, its state, and whether somebody runs it, which must be by default.
+    """
+    async with looking(settings) as look:
+        found, live = await status_of(look)
+        if found.spec is None:
+            raise UsageError(f"job {look.job!r} was never submitted")
+        if found.finished is not None:
+            raise UsageError(
+                f"job {look.job!r} is over: {found.finished.outcome}",
+                hint=f"`reknit run --job {look.job} …` runs it again",
+            )
+        if must_live and not live:
+            raise UsageError(
+                f"nobody runs job {look.job!r} now: it was interrupted",
+                hint=f"go on with it by the same `reknit run --job {look.job} …`, or end it: "
+                f"reknit stop --job {look.job}",
+            )
+        yield look, found, live

@@ -34,8 +34,6 @@ from reknit.runtime.telemetry import environment
 
 from . import output, process_supervisor, rendezvous, torchrun_flags
 from .control_plane import ControlPlane
-from .enter_job import enter
-from .find_script import find
 from .host_list_reporter import HostReader
 from .job_reader import LIVES, answering, run_service
 from .local_addresses import route_to
@@ -57,6 +55,8 @@ from .run_spec import (
     take_secret,
     workers_of,
 )
+from .submission import enter
+from .user_script import find
 
 LAUNCHER = "launcher"
 _LOOK = 0.25  # seconds between two looks at how things are

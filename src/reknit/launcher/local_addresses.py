@@ -9,7 +9,7 @@ import urllib.parse
 
 import psutil
 
-from reknit.config.discovery.address_family import loopback
+from reknit.config.address_family import loopback
 from reknit.config.value_types import MAX_NODE
 from reknit.runtime.errors import UsageError
 

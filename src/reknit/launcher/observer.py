@@ -7,9 +7,9 @@ import dataclasses
 import time
 
 from reknit.bus.bus import Bus, Received
-from reknit.checkpoint.local_copies import list_checkpoints
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import is_offline_checkpoint
-from reknit.checkpoint.newest import candidates
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -22,7 +22,7 @@ from reknit.events import (
 )
 from reknit.leases.progress import goes_on
 from reknit.runtime.errors import ReknitError
-from reknit.status.fold import hear, see
+from reknit.status.reducer import hear, see
 from reknit.status.status import GONE, Saving, Status
 
 from .control_plane import ControlPlane

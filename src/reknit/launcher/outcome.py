@@ -26,7 +26,7 @@ from reknit.leases.progress import in_words, progress_of
 from reknit.ledger.report import Proof
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.wording import counted, some
+from reknit.runtime.formatting import counted, some
 from reknit.status.status import Saving, Status
 
 from .output import Colour

@@ -13,12 +13,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from reknit.checkpoint.local_copies import PRIVATE, folder_here
+from reknit.checkpoint.local_cache import PRIVATE, folder_here
 from reknit.checkpoint.object_store import ObjectPath
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.runtime.atomic_file import make_directory
 from reknit.runtime.errors import StoreUnreachable, UsageError
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 _PROBE = 4096  # bytes that are written to see that there is room
 _STORE_PATIENCE = 5.0  # seconds in which an object store has to answer

@@ -24,7 +24,7 @@ from reknit.config.home import Mark
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.non_utf8_text import BYTES
 from reknit.runtime.prctl import adopt_orphans, mortal
-from reknit.status.explain_exit_status import signal_name
+from reknit.status.exit_status import signal_name
 
 _TAIL = 4096
 _CHUNK = 65536

@@ -16,8 +16,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.leases.progress import in_short, progress_of
-from reknit.status.describe_worker_counts import TO_GET_ONE, headcount, in_words
 from reknit.status.status import GONE, Status, Worker
+from reknit.status.worker_counts import TO_GET_ONE, headcount, in_words
 
 from .output import Colour
 

@@ -22,16 +22,15 @@ import time
 from pathlib import Path
 
 from reknit.bus.bus import Bus
+from reknit.config.address import join
+from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.discovery.address import join
-from reknit.config.discovery.address_family import loopback
 from reknit.config.home import Home, stored_secret
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized, UsageError
 
 from . import output
-from .broker.broker_files import Credentials
-from .broker.nats_server import PortInUseError
 from .control_plane import ControlPlane
+from .embedded_broker import Credentials, PortInUseError
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
 from .torchrun_flags import Rendezvous, name_from
 

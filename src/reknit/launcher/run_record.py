@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from reknit.checkpoint.object_store import folder_at
-from reknit.checkpoint.storage_interface import Folder
+from reknit.checkpoint.storage import Folder
 from reknit.events import JobSubmitted
 from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory

@@ -17,26 +17,25 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.checkpoint.formats.find_weight_files import weight_files
+from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.object_store import folder_at
-from reknit.checkpoint.storage_interface import is_address
-from reknit.config import child_process_env, scaling_goal
+from reknit.checkpoint.storage import is_address
+from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import AgentContext, Endpoint, RankOptions
-from reknit.config.discovery import labels
-from reknit.config.discovery.read_hosts import Source, source_of
 from reknit.config.home import Home, JobFolder, read_secret, secret_check, write_private
+from reknit.config.host_discovery import Source, source_of
 from reknit.config.settings import NodeSettings, Settings
 from reknit.events import JobSubmitted
 from reknit.run.lifecycle import identity
 from reknit.runtime.errors import Unauthorized, UsageError
 from reknit.security.key_file import Key, key_path, read_key
 
-from . import find_or_start_broker, output, process_supervisor
-from .find_script import Script
+from . import broker_lookup, output, process_supervisor
 from .local_addresses import check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
 from .rendezvous import Meeting, derive
 from .torchrun_flags import Interpretation, name_from
+from .user_script import Script
 
 _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
 AGENT = "agent"
@@ -245,13 +244,13 @@ def plane_of(settings: Settings, home: Home, folder: JobFolder, meeting: Meeting
     if settings.control.nats:
         if standalone:
             raise UsageError("--standalone and --nats do not go together", hint="leave one of them out")
-        given = find_or_start_broker.given(settings.control.nats, settings.control.nats_replicas)
+        given = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
         return PlaneAt(given, standby=settings.control.standby)
     own = PlaneAt(folder=folder, host=settings.node.host, port=settings.control.port, standby=settings.control.standby)
-    if folder.controlled and not folder.holder().startswith(find_or_start_broker.READ):
+    if folder.controlled and not folder.holder().startswith(broker_lookup.READ):
         return own  # another node of this machine takes part already
     up = home.up.endpoint() if home.up.controlled else None
-    if standalone or up is None or find_or_start_broker.folder_of(home, folder) == folder:
+    if standalone or up is None or broker_lookup.folder_of(home, folder) == folder:
         _warn_of_loopback(settings)
         return own
     return PlaneAt(up, standby=settings.control.standby)

@@ -19,7 +19,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthor
 from reknit.runtime.non_utf8_text import from_json, to_json
 from reknit.runtime.telemetry import environment
 
-from . import find_or_start_broker, output, process_supervisor
+from . import broker_lookup, output, process_supervisor
 from .control_plane import PAGE_FILE, SERVICES, STANDBY, ControlPlane, page_of
 from .local_addresses import check_host
 
@@ -202,7 +202,7 @@ def stop(home: Home, within: float) -> int:
 
 def _uses(home: Home, job: str) -> bool:
     folder = home.job(job)
-    return find_or_start_broker.folder_of(home, folder) == home.up and bool(folder.claimed())
+    return broker_lookup.folder_of(home, folder) == home.up and bool(folder.claimed())
 
 
 def _holder(folder: ControlFolder) -> Mark | None:

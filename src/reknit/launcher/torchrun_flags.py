@@ -8,8 +8,8 @@ import re
 import signal
 from typing import Any
 
+from reknit.config.address import join
 from reknit.config.child_process_env import RankOptions
-from reknit.config.discovery.address import join
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
 from reknit.config.value_types import InvalidValueError, NonNegativeFloat, PositiveFloat, convert, split_list
 from reknit.events import Mode

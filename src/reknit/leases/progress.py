@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from . import ranges
-from .job_leases import Leases
+from .state import Leases
 
 
 def progress_of(known: Leases) -> list[dict[str, Any]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

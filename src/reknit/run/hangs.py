@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from reknit.events import Stall
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

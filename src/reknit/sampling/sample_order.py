@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from reknit.events import Terms
-from reknit.events.parts import Order
+from reknit.events.common import Order
 from reknit.runtime.errors import UsageError
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from reknit.config.home import write_private
 from reknit.events.subjects import valid_name
 from reknit.runtime.atomic_file import make_directory
 from reknit.runtime.errors import UsageError
-from reknit.runtime.wording import did_you_mean
+from reknit.runtime.formatting import did_you_mean
 
 from . import certificates
 from .key_file import ALL_JOBS, BROKER_NAME, CONTROL, DAY, NODE_NAME, Credentials, Key, Role, derive, key_path

@@ -35,7 +35,7 @@ from reknit.run import lifecycle
 from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 from .publish_queue import Publications
 from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Literal
 
 from reknit.events import Alert, AlertSilenced
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 
 from .status import Key, Status
 

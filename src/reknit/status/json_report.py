@@ -5,13 +5,13 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.config.discovery.match import Listed
+from reknit.config.host_list import Listed
 from reknit.leases.progress import progress_of
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 from .alerts import silenced_until
-from .describe_worker_counts import spares_of
 from .status import SILENT, Status, Worker, by_weight, finite
+from .worker_counts import spares_of
 
 
 def inexact_in_words(worker: str, difference: str) -> str:

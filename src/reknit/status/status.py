@@ -2,7 +2,7 @@
 
     status = Status(job)
     for r in await bus.backlog(job=job):
-        status = see(status, r.event, now=0.0, wall=r.time)     # status.fold
+        status = see(status, r.event, now=0.0, wall=r.time)     # status.reducer
     report(status)                                              # status.json_report: plain values for JSON
 
 Pure: times are the reader's own monotonic receive times, in seconds; `wall` is for people only.
@@ -30,9 +30,9 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.leases.job_leases import Leases
+from reknit.leases.state import Leases
 from reknit.run import lifecycle
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 from reknit.sampling.sample_order import known_course
 
 GONE = frozenset({"finished", "lost", "dead"})  # states of workers that take no part any more

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from reknit.config import child_process_env
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from support.agents import until
 from support.ipv6 import ipv6_here
 from support.launchers import Command, Place

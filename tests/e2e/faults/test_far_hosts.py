@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.launcher.broker.nats_server import binary
+from reknit.launcher.embedded_broker import binary
 from support.agents import until
 from support.clusters import CONFIG
 from support.launchers import Command, Place

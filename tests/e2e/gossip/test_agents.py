@@ -16,8 +16,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.gossip.detection.reach_verdict import observers
-from reknit.gossip.preset import TRAIN
+from reknit.gossip.config import TRAIN
+from reknit.gossip.observers import observers
 from support.agents import until
 from support.launchers import Place
 from support.runs.hosts import Hosts, NoHosts

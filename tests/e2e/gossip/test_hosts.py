@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from reknit.gossip.detection.reach_verdict import Count, count, observers
-from reknit.gossip.preset import FAST
+from reknit.gossip.config import FAST
+from reknit.gossip.observers import Count, count, observers
 from support.runs.hosts import Host, Hosts, NoHosts
 
 SIZE = 20

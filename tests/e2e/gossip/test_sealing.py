@@ -6,11 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.gossip.members.roster_and_observer_rings import PARTS
-from reknit.gossip.members.rumour import Rumour
-from reknit.gossip.packets.codec import MOST, SEAL, Rejected, Seal
-from reknit.gossip.packets.message import Ack, Ask, Nack, Packet, Ping, Sync
-from reknit.gossip.packets.replay import WIDTH, Replay
+from reknit.gossip.codec import MOST, SEAL, WIDTH, Rejected, Replay, Seal
+from reknit.gossip.members import PARTS, Rumour
+from reknit.gossip.messages import Ack, Ask, Nack, Packet, Ping, Sync
 from reknit.runtime.errors import WireError
 
 numbers = st.integers(0, 2**64 - 1)

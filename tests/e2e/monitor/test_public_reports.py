@@ -18,7 +18,7 @@ from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.home import Home
 from reknit.events import Alert
-from reknit.status.fold import see
+from reknit.status.reducer import see
 from reknit.status.status import Status
 from support.agents import until
 from support.launchers import Place

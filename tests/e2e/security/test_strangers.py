@@ -17,8 +17,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
-from reknit.config.discovery.address import split
 from reknit.config.home import Home
 from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.security.key_file import Key, read_key

@@ -9,8 +9,8 @@ import pytest
 
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection
-from reknit.launcher.broker.broker_files import BrokerStore, Credentials
-from reknit.launcher.find_or_start_broker import given
+from reknit.launcher.broker_lookup import given
+from reknit.launcher.embedded_broker import BrokerStore, Credentials
 from reknit.runtime.errors import UsageError
 from support.buses import Broker, PlainServer, joined, numbered
 

@@ -11,9 +11,8 @@ import msgspec
 import pytest
 
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.commit_numbers_in_store import REMEMBERED, claim
-from reknit.checkpoint.find_by_name import find
-from reknit.checkpoint.local_copies import (
+from reknit.checkpoint.latest import newest
+from reknit.checkpoint.local_cache import (
     fetch,
     folder_here,
     forget_older,
@@ -22,9 +21,10 @@ from reknit.checkpoint.local_copies import (
     note_whole,
     where,
 )
+from reknit.checkpoint.lookup import find
 from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest, verify
-from reknit.checkpoint.newest import newest
 from reknit.checkpoint.object_store import ObjectPath, folder_at
+from reknit.checkpoint.storage import REMEMBERED, claim
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.services.checkpoint import disk

@@ -320,7 +320,7 @@ def test_doctor_advises_the_build_of_torch_that_the_machine_needs(
     device = tmp_path / "nvidia0"
     if gpu:
         device.touch()
-    monkeypatch.setattr("reknit.launcher.machine_checks._GPUS", str(device).lstrip("/"))
+    monkeypatch.setattr("reknit.launcher.doctor._GPUS", str(device).lstrip("/"))
     monkeypatch.setattr("importlib.metadata.version", lambda _: build)
     (found,) = (f for f in json.loads(call("doctor", "--json").stdout) if f["what"] == "torch")
     assert found["state"] == state

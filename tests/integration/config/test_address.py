@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.config.discovery.address import join, split
-from reknit.config.discovery.address_family import family_of
-from reknit.launcher.broker.nats_server import Broker
+from reknit.config.address import join, split
+from reknit.config.address_family import family_of
+from reknit.launcher.embedded_broker import Broker
 from reknit.launcher.local_addresses import route_to
 from reknit.runtime.errors import UsageError
 from support.ipv6 import ipv6_here

@@ -10,10 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.config.discovery import host_list, labels, resolve_names
-from reknit.config.discovery.match import Listed, unresolved
-from reknit.config.discovery.read_hosts import Source, read, source_of
-from reknit.config.discovery.watch import Watch
+from reknit.config import host_discovery, host_list, labels
+from reknit.config.host_discovery import Source, Watch, read, source_of
+from reknit.config.host_list import Listed, unresolved
 from reknit.events import ListedHost
 from reknit.runtime.errors import UsageError
 
@@ -173,15 +172,15 @@ def test_a_script_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> No
 
 
 def test_names_as_this_machine_resolves_them() -> None:
-    found = asyncio.run(resolve_names.addresses_of("localhost"))
+    found = asyncio.run(host_discovery.addresses_of("localhost"))
     assert set(found) <= {"127.0.0.1", "::1"}
     assert found
-    assert asyncio.run(resolve_names.addresses_of("::1")) == ("::1",)
+    assert asyncio.run(host_discovery.addresses_of("::1")) == ("::1",)
 
 
 def test_a_name_that_cannot_be_one_is_no_crash() -> None:
     with pytest.raises(UsageError, match="does not resolve"):
-        asyncio.run(resolve_names.addresses_of("x" * 80 + ".example.org"))
+        asyncio.run(host_discovery.addresses_of("x" * 80 + ".example.org"))
 
 
 # --------------------------------------------------------------------------------------------------------------- watch

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.config.discovery.address import split
-from reknit.gossip.detection.reach_verdict import count, observers
-from reknit.gossip.preset import FAST, TRAIN, Preset
+from reknit.config.address import split
+from reknit.gossip.config import FAST, TRAIN, Preset
+from reknit.gossip.observers import count, observers
 from reknit.worker.agent.gossip_transport import GossipTransport
 
 

@@ -30,7 +30,7 @@ from reknit.services.monitor.decide import decide
 from reknit.services.monitor.notifications import formats, notifier, silencing
 from reknit.services.monitor.notifications.notice import SEVERITIES, Notice
 from reknit.services.monitor.notifications.recipients import recipients
-from reknit.status import validate_request
+from reknit.status import requests
 from support.buses import joined, until, wait_until
 from support.servers.webhook_receiver import Ear
 from support.services.monitored import RUNS, STUCK, begin
@@ -55,7 +55,7 @@ def told(job: Watched) -> list[tuple[str, str]]:
 
 def test_nobody_is_notified_of_what_is_silenced_until_its_time_is_over() -> None:
     job = Watched("w1-0", "w2-0")
-    job.publish(validate_request.silence("worker-stuck", "w2-0", seconds=60, now=job.now))
+    job.publish(requests.silence("worker-stuck", "w2-0", seconds=60, now=job.now))
     job.publish(stuck("w1-0"), stuck("w2-0"))
     assert told(job) == [("w1-0", "raised")]
     assert [a for a, *_ in job.told()].count("worker-stuck") == 2, "it is on the log all the same"
@@ -70,25 +70,25 @@ def test_nobody_is_notified_of_what_is_silenced_until_its_time_is_over() -> None
 def test_what_began_and_ended_in_silence_is_never_told_and_what_was_told_is_told_to_its_end() -> None:
     job = Watched("w1-0", "w2-0")
     job.publish(stuck("w1-0"))
-    job.publish(validate_request.silence("all", seconds=3600, now=job.now))
+    job.publish(requests.silence("all", seconds=3600, now=job.now))
     job.publish(stuck("w2-0"), stuck("w2-0", "R running"), stuck("w1-0", "R running"))
     assert told(job) == [("w1-0", "raised"), ("w1-0", "cleared")]
 
 
 def test_a_monitor_that_was_killed_remembers_what_it_has_not_told() -> None:
     job = Watched("w1-0", "w2-0")
-    job.publish(validate_request.silence("worker-stuck", seconds=60, now=job.now))
+    job.publish(requests.silence("worker-stuck", seconds=60, now=job.now))
     job.publish(stuck("w2-0"))
     job.restart_monitor()
     job.tick(5)
     assert told(job) == []
-    job.publish(validate_request.silence("worker-stuck", seconds=0, now=job.now))
+    job.publish(requests.silence("worker-stuck", seconds=0, now=job.now))
     assert told(job) == [("w2-0", "raised")]
 
 
 def test_a_silence_that_outlasts_the_run_ends_too() -> None:
     job = Watched("w1-0", "w2-0")
-    job.publish(validate_request.silence("all", seconds=3600, now=job.now))
+    job.publish(requests.silence("all", seconds=3600, now=job.now))
     job.publish(JobFinished(run="r1", outcome="failed", reason="boom"))
     job.tick(30)  # so long the runner tells that time goes on
     wake = decide(job.state, ReducerInput("j", Tick(), job.now, at=job.now)).wake
@@ -327,7 +327,7 @@ async def test_alertmanager_is_told_again_and_again_of_what_is_still_raised(monk
     """Else it would take it for over after some minutes; what is silenced is not told."""
     monkeypatch.setattr(notifier, "RENEW_EVERY", 0.01)
     job = Watched("w1-0", "w2-0")
-    job.publish(validate_request.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0"))
+    job.publish(requests.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0"))
     async with Ear() as ear:
         senders = recipients(MonitorSettings(alert_webhook=ear.url, alert_format="alertmanager"))
         async with notifier.Notifier(senders).sending(lambda: silencing.raised(job.state.status, job.now)):

@@ -16,7 +16,7 @@ from reknit.bus.jetstream import Refused, call
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, JobScaled, JobStopAsked, WorkerHeartbeat, WorkerLeaving, kind_of
 from reknit.events.subjects import subject_of
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StaleWorld, Unauthorized
 from reknit.security import authority

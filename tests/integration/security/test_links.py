@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from reknit.config.discovery.address import split
-from reknit.gossip.packets.codec import Rejected
-from reknit.gossip.packets.message import Packet
+from reknit.config.address import split
+from reknit.gossip.codec import Rejected
+from reknit.gossip.messages import Packet
 from reknit.runtime import msgpack_codec
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport

@@ -6,14 +6,12 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from reknit.config.discovery.address import Address
-from reknit.gossip.gossip import Gossip
-from reknit.gossip.happening import Happening
-from reknit.gossip.identity import Self
-from reknit.gossip.members.roster_and_observer_rings import Roster, shared
-from reknit.gossip.members.rumour import Rumour
-from reknit.gossip.packets.message import Packet
-from reknit.gossip.preset import TRAIN, Preset
+from reknit.config.address import Address
+from reknit.gossip.config import TRAIN, Preset, Self
+from reknit.gossip.dissemination import Happening
+from reknit.gossip.members import Roster, Rumour, shared
+from reknit.gossip.messages import Packet
+from reknit.gossip.protocol import Gossip
 from support.simulation.clock import Clock
 from support.simulation.network import Network
 

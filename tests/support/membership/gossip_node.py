@@ -10,8 +10,8 @@ import asyncio
 import json
 import sys
 
-from reknit.config.discovery.address import split
-from reknit.gossip.preset import PRESETS
+from reknit.config.address import split
+from reknit.gossip.config import PRESETS
 from reknit.worker.agent.gossip_transport import GossipTransport
 
 

@@ -23,7 +23,7 @@ from typing import Any
 import httpx
 import pytest
 
-from reknit.launcher.broker.nats_server import binary
+from reknit.launcher.embedded_broker import binary
 from support.agents import until
 from support.clusters import free_ports
 from support.launchers import Place

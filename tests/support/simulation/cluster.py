@@ -10,13 +10,12 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal, TypeAlias
 
-from reknit.config.discovery.address import Address
+from reknit.config.address import Address
 from reknit.events import JobSubmitted, WorldChanged
-from reknit.gossip.happening import Happening
-from reknit.gossip.members.roster_and_observer_rings import Roster, shared
-from reknit.gossip.members.rumour import Rumour, State
-from reknit.gossip.packets.message import Packet
-from reknit.gossip.preset import TRAIN, Preset
+from reknit.gossip.config import TRAIN, Preset
+from reknit.gossip.dissemination import Happening
+from reknit.gossip.members import Roster, Rumour, State, shared
+from reknit.gossip.messages import Packet
 from reknit.services.membership.decide import decide
 
 from .clock import Clock

@@ -14,9 +14,9 @@ import dataclasses
 import itertools
 
 from reknit.events import NodeHeld, WorldChanged
-from reknit.gossip.happening import Happening
+from reknit.gossip.dissemination import Happening
 from reknit.runtime import msgpack_codec
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 
 from .cluster import Cluster
 from .processes.log_entry import Entry

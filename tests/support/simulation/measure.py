@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.gossip.preset import PRESETS
+from reknit.gossip.config import PRESETS
 
 from .cluster import Cluster
 from .invariants import Invariants

@@ -10,7 +10,7 @@ import dataclasses
 import random
 from collections.abc import Callable
 
-from reknit.gossip.preset import PRESETS
+from reknit.gossip.config import PRESETS
 from reknit.services.membership.decide import decide
 
 from .cluster import STORM, Cluster, stream

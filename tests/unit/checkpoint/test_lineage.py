@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit.checkpoint.latest import candidates, newest
 from reknit.checkpoint.lineage import ancestry, chosen, lines
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
-from reknit.checkpoint.newest import candidates, newest
 from reknit.events import JobSubmitted
-from reknit.launcher.enter_job import beginning
+from reknit.launcher.submission import beginning
 from reknit.run.resume import RunRecord
 from reknit.runtime.errors import CheckpointError, UsageError
 

@@ -10,10 +10,10 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobSubmitted
 from reknit.launcher import local_addresses, trace_files
-from reknit.launcher.enter_job import size
-from reknit.launcher.find_or_start_broker import given
-from reknit.launcher.find_script import find
+from reknit.launcher.broker_lookup import given
 from reknit.launcher.run_spec import random_name, workers_of
+from reknit.launcher.submission import size
+from reknit.launcher.user_script import find
 from reknit.runtime.errors import UsageError
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from reknit.events import AgentJoined
-from reknit.gossip.detection.reach_verdict import observers
-from reknit.gossip.preset import TRAIN
+from reknit.gossip.config import TRAIN
+from reknit.gossip.observers import observers
 from support.services.watched import Watched
 
 NODES = ("w1", "w2", "w3", "w4", "w5", "w6")

@@ -6,8 +6,8 @@ from typing import Any
 
 from reknit.cli import status_lines
 from reknit.events import Alert, Event, JobFinished, JobSubmitted, Member, WorkerFailed, WorkerStarted, WorldChanged
-from reknit.status.fold import see
 from reknit.status.json_report import report
+from reknit.status.reducer import see
 from reknit.status.status import Status
 
 ERROR = "rank 1 on a was killed"

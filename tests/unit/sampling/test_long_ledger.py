@@ -14,7 +14,7 @@ from reknit.bus.bus import Received
 from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
 from reknit.ledger.committed_steps import Line
 from reknit.ledger.exactly_once import Ledger, prove, read
-from reknit.ledger.where_sample_was_used import Use, uses
+from reknit.ledger.sample_lookup import Use, uses
 from reknit.runtime.errors import UsageError
 from reknit.sampling.micro_batch_assignment import split
 from reknit.sampling.sample_order import course_of

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from reknit.checkpoint.formats import export, non_tensor_codec
-from reknit.checkpoint.formats.find_weight_files import weight_files
 from reknit.checkpoint.formats.read_weights import read_weights
+from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.config.settings import MonitorSettings
 from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import own_directory

@@ -29,8 +29,7 @@ from reknit.events import (
     WorkerStuck,
 )
 from reknit.leases import ranges
-from reknit.leases.lease_state import Lease
-from reknit.leases.results import results_of
+from reknit.leases.state import Lease, results_of
 from reknit.services.shards.decide import decide
 from reknit.services.shards.view import View
 from support.services.reducer_harness import Desk

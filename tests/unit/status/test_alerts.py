@@ -7,10 +7,10 @@ import pytest
 from reknit.events import Alert, AlertSilenced, JobSubmitted
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor.decide import ALL_RULES
-from reknit.status import validate_request
+from reknit.status import requests
 from reknit.status.alerts import NAMES, grouped, silenced_until
-from reknit.status.fold import see
 from reknit.status.json_report import report
+from reknit.status.reducer import see
 from reknit.status.status import Status
 from support.services.history import member, world
 
@@ -35,14 +35,14 @@ def test_an_alert_can_be_silenced_by_name_subject_node_or_with_all_others() -> N
         ("all", "a", "b"),
         ("all", "", ""),
     ):
-        status = job(validate_request.silence(name, about, seconds=60, now=500.0))
+        status = job(requests.silence(name, about, seconds=60, now=500.0))
         assert silenced_until(status, "straggler", "a") == 560.0
         assert silenced_until(status, "straggler", "b") == (0.0 if about and heard else 560.0)
         assert silenced_until(status, "worker-lost", "a") == (560.0 if name == "all" else 0.0)
 
 
 def test_the_newest_word_about_a_silence_holds_and_a_new_run_keeps_it() -> None:
-    begun, ended = (validate_request.silence("straggler", seconds=s, now=500.0) for s in (60, 0))
+    begun, ended = (requests.silence("straggler", seconds=s, now=500.0) for s in (60, 0))
     assert silenced_until(job(begun, ended), "straggler", "a") == 500.0
     again = see(see(job(begun), JobSubmitted(run="r2", script="t.py"), 1.0), world(9, member("a"), run="r2"), 1.0)
     assert silenced_until(again, "straggler", "a") == 560.0
@@ -50,7 +50,7 @@ def test_the_newest_word_about_a_silence_holds_and_a_new_run_keeps_it() -> None:
 
 def test_a_name_that_no_rule_has_is_refused_with_the_one_that_was_meant() -> None:
     with pytest.raises(UsageError, match="no alert 'stragler'") as refused:
-        validate_request.silence("stragler", seconds=60, now=0.0)
+        requests.silence("stragler", seconds=60, now=0.0)
     assert "did you mean 'straggler'?" in refused.value.hint
 
 
@@ -59,7 +59,7 @@ def test_the_names_are_those_of_the_rules() -> None:
 
 
 def test_the_report_says_since_when_and_until_when() -> None:
-    status = job(raised("straggler", "a"), validate_request.silence("straggler", seconds=60, now=500.0, reason="known"))
+    status = job(raised("straggler", "a"), requests.silence("straggler", seconds=60, now=500.0, reason="known"))
     (alert,) = report(status)["alerts"]
     assert (alert["since"], alert["silenced_until"]) == (1002.0, 560.0)
     (silence,) = report(status)["silences"]

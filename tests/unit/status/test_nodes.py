@@ -18,9 +18,9 @@ from reknit.events import (
     WorkerLeaving,
     WorkerStarted,
 )
-from reknit.status.fold import hear, see
 from reknit.status.json_report import report
 from reknit.status.nodes import nodes
+from reknit.status.reducer import hear, see
 from reknit.status.status import Status
 from support.services.history import member, registered, world
 from support.services.watched import TERMS

@@ -8,8 +8,8 @@ import pytest
 
 from reknit.events import AgentJoined, CheckpointRequested, DrainAsked, JobScaled, JobSubmitted, Terms
 from reknit.runtime.errors import UsageError
-from reknit.status import validate_request
-from reknit.status.fold import see
+from reknit.status import requests
+from reknit.status.reducer import see
 from reknit.status.status import Saving, Status
 from support.services.history import member, registered, world
 
@@ -29,27 +29,27 @@ def job_with_node() -> Status:
 
 
 def test_what_makes_sense_is_the_event_that_says_it() -> None:
-    assert validate_request.drain(job("n-0", "n-1"), "n-0", "hot") == DrainAsked(target="n-0", reason="hot")
+    assert requests.drain(job("n-0", "n-1"), "n-0", "hot") == DrainAsked(target="n-0", reason="hot")
     replaced = DrainAsked(target="n-0", replace=True)
-    assert validate_request.drain(job("n-0"), "n-0", replace=True) == replaced, "also the last one: another comes first"
-    assert validate_request.scale(job("n-0"), 4) == JobScaled(workers=4)
-    asked = validate_request.checkpoint(job("n-0"), "before lunch")
+    assert requests.drain(job("n-0"), "n-0", replace=True) == replaced, "also the last one: another comes first"
+    assert requests.scale(job("n-0"), 4) == JobScaled(workers=4)
+    asked = requests.checkpoint(job("n-0"), "before lunch")
     assert asked == CheckpointRequested(checkpoint="r1-asked0", reason="before lunch")
 
 
 def test_what_makes_none_is_an_error_that_says_what_to_do() -> None:
     status = job("n-0")
     with pytest.raises(UsageError, match="n-0 is the last worker of job j"):
-        validate_request.drain(status, "n-0")
+        requests.drain(status, "n-0")
     with pytest.raises(UsageError, match="has no node or worker 'n-7'"):
-        validate_request.drain(status, "n-7")
+        requests.drain(status, "n-7")
     with pytest.raises(UsageError, match="n is a node"):
-        validate_request.drain(job_with_node(), "n", replace=True)
+        requests.drain(job_with_node(), "n", replace=True)
     with pytest.raises(UsageError, match="0 workers cannot train"):
-        validate_request.scale(status, 0)
+        requests.scale(status, 0)
     with pytest.raises(UsageError, match="5 workers are more than job 'j' has slots"):
-        validate_request.scale(status, 5)
+        requests.scale(status, 5)
     with pytest.raises(UsageError, match="checkpoint r1-1 is being written"):
-        validate_request.checkpoint(dataclasses.replace(status, saving=Saving(in_flight="r1-1")), "")
+        requests.checkpoint(dataclasses.replace(status, saving=Saving(in_flight="r1-1")), "")
     with pytest.raises(UsageError, match="no folder for checkpoints"):
-        validate_request.checkpoint(Status("j"), "")
+        requests.checkpoint(Status("j"), "")

@@ -32,10 +32,10 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.status.explain_exit_status import exit_in_words, last_line
-from reknit.status.fold import hear, see
+from reknit.status.exit_status import exit_in_words, last_line
 from reknit.status.json_report import report
 from reknit.status.nodes import nodes
+from reknit.status.reducer import hear, see
 from reknit.status.status import MOST_LOSSES, Status
 from support.services.history import member, random_history, registered, world
 

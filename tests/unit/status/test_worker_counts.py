@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import Member
-from reknit.status.describe_worker_counts import headcount, spares_of
+from reknit.status.worker_counts import headcount, spares_of
 
 
 def members(active: int, spare: int) -> list[Member]:

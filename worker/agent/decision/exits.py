@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from reknit.events import WorkerDying, WorkerExited
-from reknit.status.explain_exit_status import in_words, signal_name
+from reknit.status.exit_status import in_words, signal_name
 
 from .state import Action, Decision, Dying, Exited, ForkFailed, Place, Post, Say, State
 

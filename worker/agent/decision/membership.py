@@ -17,7 +17,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 from .shutdown import ask, ask_all, kill
 from .state import Decision, Place, Say, State, Watch, one_more

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import msgspec
 
-from reknit.config.discovery.address import split
+from reknit.config.address import split
 from reknit.events import (
     Member,
     ModeSelected,
@@ -21,7 +21,7 @@ from reknit.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.status.explain_exit_status import signal_name
+from reknit.status.exit_status import signal_name
 
 from . import shutdown
 from .state import Decision, Exited, Place, Post, Selected, StartRanks, State, one_more

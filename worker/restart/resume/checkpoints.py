@@ -25,12 +25,12 @@ import numpy.typing as npt
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import remove_directory, tidy
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.local_copies import list_checkpoints, note_uploaded
+from reknit.checkpoint.latest import candidates, newest
+from reknit.checkpoint.local_cache import list_checkpoints, note_uploaded
 from reknit.checkpoint.manifest import INDEX_NUMBER, MANIFEST, Manifest, StoredFile, parse_directory, run_of, verify
-from reknit.checkpoint.newest import candidates, newest
 from reknit.checkpoint.object_store import folder_at
 from reknit.checkpoint.restore import read_index
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry, Layout, chunk_count
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointWritten

@@ -14,7 +14,7 @@ import torch
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.runtime import log
 from reknit.runtime.errors import StoreUnreachable, UsageError
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 from reknit.worker.restart import channel
 
 from . import schedule

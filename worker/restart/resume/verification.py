@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
 
 class Comparison(msgspec.Struct):

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from torch.optim.lr_scheduler import LRScheduler
 
 from reknit.checkpoint import restore
-from reknit.checkpoint.local_copies import list_checkpoints
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.newest import candidates
 from reknit.events import CheckpointRestored
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
 from reknit.sampling.sample_order import SampleSchedule, course_of

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Mapping
 
 import torch
 
-from reknit.checkpoint.formats.find_weight_files import weight_files
 from reknit.checkpoint.formats.read_weights import read_weights
+from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match
 from reknit.runtime.errors import CheckpointError, StateError, UsageError
-from reknit.runtime.wording import some
+from reknit.runtime.formatting import some
 from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tracked import Tracked
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
 from reknit.checkpoint.manifest import INDEX_NUMBER, assign, is_offline_checkpoint, offline_checkpoint_id
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Layout, chunk_count
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointHeld, CheckpointRequested, Event
 from reknit.runtime.errors import StateError

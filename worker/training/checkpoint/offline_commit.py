@@ -12,7 +12,8 @@ import sys
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import delete, remove_directory, tidy
-from reknit.checkpoint.local_copies import note_uploaded
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.local_cache import note_uploaded
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     MANIFEST,
@@ -22,10 +23,9 @@ from reknit.checkpoint.manifest import (
     is_offline_checkpoint,
     list_manifests,
 )
-from reknit.checkpoint.newest import candidates
 from reknit.checkpoint.object_store import folder_at
 from reknit.checkpoint.policy import expendable
-from reknit.checkpoint.storage_interface import Folder, is_address
+from reknit.checkpoint.storage import Folder, is_address
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, StoreUnreachable

@@ -12,12 +12,12 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from reknit.checkpoint.local_copies import fetch
+from reknit.checkpoint.local_cache import fetch
 from reknit.checkpoint.restore import read_checkpoint
 from reknit.runtime.errors import MALFORMED, UsageError
 
-from .find_weight_files import WeightFiles
 from .state_dicts import of_modules, state_dicts
+from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
 """Path of a group in the file (`model`; empty for the file itself) -> its tensors by name."""

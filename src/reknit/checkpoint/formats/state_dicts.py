@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from reknit.checkpoint.find_by_name import find, newest_job
+from reknit.checkpoint.lookup import find, newest_job
 from reknit.checkpoint.restore import Restored, read_checkpoint
 from reknit.checkpoint.tensor_layout import Entry, Layout
 from reknit.runtime import msgpack_codec

@@ -16,9 +16,9 @@ from reknit.config.value_types import Duration
 from reknit.events import Alert
 from reknit.launcher import output
 from reknit.launcher.job_reader import JobReader, look_at, looking
-from reknit.status import validate_request
+from reknit.status import requests
 from reknit.status.alerts import silenced_until
-from reknit.status.fold import see
+from reknit.status.reducer import see
 from reknit.status.status import Status
 
 from .events import row_of, told
@@ -97,7 +97,7 @@ def silence(
 async def _silence(settings: Settings, name: str, about: str, seconds: float, reason: str) -> None:
     async with looking(settings) as look:  # a run that has failed and is over is an alert too
         now = time.monotonic() + look.bus.ahead
-        asked = validate_request.silence(name, about, seconds=seconds, now=now, reason=reason)
+        asked = requests.silence(name, about, seconds=seconds, now=now, reason=reason)
         await look.bus.publish(look.job, asked)
     what = f"{name if name != 'all' else 'any alert'}{f' about {about}' if about else ''}"
     until = f"nobody is notified of {what} until {_clock(asked.until)}"

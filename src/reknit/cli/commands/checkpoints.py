@@ -15,12 +15,12 @@ import msgspec
 import typer
 
 from reknit.checkpoint.delete import delete
-from reknit.checkpoint.find_by_name import LATEST, Place, find, look
-from reknit.checkpoint.local_copies import fetch, list_checkpoints, where
+from reknit.checkpoint.local_cache import fetch, list_checkpoints, where
+from reknit.checkpoint.lookup import LATEST, Place, find, look
 from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, list_manifests, parse_directory
 from reknit.checkpoint.manifest import verify as verify_files
 from reknit.checkpoint.policy import last_of
-from reknit.checkpoint.storage_interface import is_address
+from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry
 from reknit.cli import options
 from reknit.cli.app import app, verb
@@ -31,7 +31,7 @@ from reknit.launcher import output
 from reknit.launcher.job_reader import asks_broker, folder_here, looking
 from reknit.runtime.atomic_file import sync_directory
 from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.runtime.wording import counted, sized, some
+from reknit.runtime.formatting import counted, sized, some
 
 if TYPE_CHECKING:
     from reknit.checkpoint.formats.compare import Difference
@@ -300,9 +300,9 @@ def _difference_row(one: Difference) -> tuple[str, ...]:
 
 
 def _state(said: str, place: Finder) -> Any:
-    from reknit.checkpoint.formats.find_weight_files import weight_files
     from reknit.checkpoint.formats.read_weights import read_weights
     from reknit.checkpoint.formats.state_dicts import state_dicts
+    from reknit.checkpoint.formats.weight_files import weight_files
     from reknit.checkpoint.restore import read_checkpoint
 
     if Path(said).exists() and not said.isdecimal() and (found := weight_files(said)).form != "reknit":

@@ -22,7 +22,7 @@ from reknit.launcher import output
 from reknit.launcher.trace_files import Span, depth_of, newest, newest_death, read_spans
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError, WireError
-from reknit.runtime.wording import did_you_mean
+from reknit.runtime.formatting import did_you_mean
 
 _BAR = 32
 _OURS = "reknit."
@@ -178,7 +178,7 @@ def flip_bit(
 
 
 async def _ask(settings: Settings, asked: ChaosAsked) -> None:
-    from reknit.launcher.job_status import acting
+    from reknit.launcher.job_reader import acting
 
     async with acting(settings) as (look, found, _live):
         if found.spec is None or not found.spec.chaos:

@@ -7,7 +7,7 @@ import dataclasses
 from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.launcher import output
-from reknit.launcher.machine_checks import check_machine
+from reknit.launcher.doctor import check_machine
 
 
 @app.command()

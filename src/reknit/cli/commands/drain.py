@@ -11,8 +11,8 @@ from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.config.settings import Settings
 from reknit.launcher import output
-from reknit.launcher.job_status import acting
-from reknit.status import validate_request
+from reknit.launcher.job_reader import acting
+from reknit.status import requests
 
 
 @app.command()
@@ -36,6 +36,6 @@ def drain(
 
 async def _drain(settings: Settings, target: str, reason: str, *, replace: bool) -> None:
     async with acting(settings) as (look, found, _live):
-        await look.bus.publish(look.job, validate_request.drain(found, target, reason, replace=replace))
+        await look.bus.publish(look.job, requests.drain(found, target, reason, replace=replace))
         then = " once another worker has taken its place" if replace else ""
         output.note(f"{target} is asked to leave job {look.job}{then}")

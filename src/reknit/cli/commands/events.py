@@ -19,7 +19,7 @@ from reknit.events import AREAS, Event, JobFinished, kind_of
 from reknit.launcher import output
 from reknit.launcher.job_reader import JobReader, looking
 from reknit.runtime.errors import UsageError
-from reknit.runtime.wording import did_you_mean
+from reknit.runtime.formatting import did_you_mean
 
 _LONG = 120
 Show = Callable[[Received], None]

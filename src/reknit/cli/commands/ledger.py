@@ -16,7 +16,7 @@ from reknit.launcher import output
 from reknit.launcher.job_reader import JobReader, look_at
 from reknit.ledger import exactly_once
 from reknit.ledger.committed_steps import Line
-from reknit.ledger.where_sample_was_used import Use, uses
+from reknit.ledger.sample_lookup import Use, uses
 from reknit.runtime.errors import UsageError
 
 group = typer.Typer(no_args_is_help=True, help="The record of committed steps.", rich_markup_mode=None)

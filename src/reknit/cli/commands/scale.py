@@ -12,11 +12,11 @@ from reknit.cli.app import app, verb
 from reknit.config.settings import Settings
 from reknit.config.value_types import InvalidValueError, PositiveInt, convert
 from reknit.launcher import output
-from reknit.launcher.job_status import acting
+from reknit.launcher.job_reader import acting
 from reknit.runtime.errors import UsageError
-from reknit.status import validate_request
-from reknit.status.describe_worker_counts import headcount, in_words
+from reknit.status import requests
 from reknit.status.status import GONE
+from reknit.status.worker_counts import headcount, in_words
 
 
 @app.command()
@@ -47,7 +47,7 @@ def _number(said: str) -> int:
 async def _scale(settings: Settings, number: int) -> None:
     async with acting(settings) as (look, found, _live):
         slots = found.slots
-        await look.bus.publish(look.job, validate_request.scale(found, number))
+        await look.bus.publish(look.job, requests.scale(found, number))
         if found.world is not None and found.world.members:
             now = headcount(found.world.members, slots)
         else:  # no ring has begun: those that are on their way

@@ -13,9 +13,9 @@ from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
-from reknit.launcher import find_or_start_broker, output
+from reknit.launcher import broker_lookup, output
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
-from reknit.runtime.wording import did_you_mean
+from reknit.runtime.formatting import did_you_mean
 from reknit.security import authority
 from reknit.security.certificates import MOST_DAYS
 from reknit.security.key_file import ALL_JOBS, CONTROL, Role, day_of, key_path
@@ -61,7 +61,7 @@ def node(
     with authority.editing(home.secure) as keys:
         folders = [home.up] if job == ALL_JOBS else [home.job(job), home.up]
         here = next((one.endpoint() for one in folders if one.controlled), None)
-        broker = find_or_start_broker.given(nats) if nats else here
+        broker = broker_lookup.given(nats) if nats else here
         if broker is None:
             raise UsageError(
                 "a key says where the broker is, and none runs here",

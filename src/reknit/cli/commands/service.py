@@ -12,10 +12,10 @@ from reknit.cli import options
 from reknit.cli.app import app, verb
 from reknit.config import child_process_env
 from reknit.config.home import Home
-from reknit.launcher import find_or_start_broker
+from reknit.launcher import broker_lookup
 from reknit.launcher.control_plane import SERVICES
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
-from reknit.runtime.wording import did_you_mean
+from reknit.runtime.formatting import did_you_mean
 
 
 @app.command()
@@ -30,7 +30,7 @@ def service(
         raise UsageError(f"there is no service {name!r}", hint=did_you_mean(name, SERVICES, "services"))
     settings = options.settings(nats=nats)
     if settings.control.nats:
-        endpoint = find_or_start_broker.given(settings.control.nats, settings.control.nats_replicas)
+        endpoint = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
     else:
         folder = Home.at(settings.control.home).up
         known = folder.endpoint() if folder.controlled else None

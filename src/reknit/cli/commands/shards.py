@@ -12,14 +12,12 @@ from reknit.cli.app import app, verb
 from reknit.config.settings import Settings
 from reknit.events import ShardsRequeued
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, look_at
-from reknit.launcher.job_status import acting
+from reknit.launcher.job_reader import JobReader, acting, look_at
 from reknit.leases import ranges
-from reknit.leases.job_leases import AREAS, Leases, see
-from reknit.leases.lease_state import Lease
 from reknit.leases.progress import progress_of
+from reknit.leases.state import AREAS, Lease, Leases, see
 from reknit.runtime.errors import UsageError
-from reknit.runtime.wording import counted, did_you_mean
+from reknit.runtime.formatting import counted, did_you_mean
 
 group = typer.Typer(no_args_is_help=True, help="Shards that workers take by `reknit.lease`.", rich_markup_mode=None)
 app.add_typer(group, name="shards")

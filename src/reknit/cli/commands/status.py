@@ -14,12 +14,11 @@ from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, look_at, looking
-from reknit.launcher.job_status import status_of, told_of
+from reknit.launcher.job_reader import JobReader, look_at, looking, status_of, told_of
 from reknit.runtime.errors import UsageError
-from reknit.status.describe_worker_counts import TO_GET_ONE, spares_of
-from reknit.status.fold import hear
 from reknit.status.nodes import nodes as rows_of
+from reknit.status.reducer import hear
+from reknit.status.worker_counts import TO_GET_ONE, spares_of
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.

@@ -15,8 +15,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
 from reknit.events import JobFinished, JobStopAsked
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader
-from reknit.launcher.job_status import acting
+from reknit.launcher.job_reader import JobReader, acting
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.status.status import Status
 

@@ -9,11 +9,10 @@ from rich.console import Console
 
 from reknit.cli import options
 from reknit.cli.app import app, verb
-from reknit.cli.top.live import Top
+from reknit.cli.top.app import Top
 from reknit.config.settings import Settings
 from reknit.launcher import output
-from reknit.launcher.job_reader import looking
-from reknit.launcher.job_status import status_of, told_of
+from reknit.launcher.job_reader import looking, status_of, told_of
 
 from .status import show
 

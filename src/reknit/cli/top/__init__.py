@@ -1,1 +1,1 @@
-"""`reknit top`: `keyboard` reads keys, `key_actions` says what they do, `drawing` how it looks; `live` runs it."""
+"""`reknit top`. `screen` has the state and the effect of each key, `drawing` renders it, and `app` does the I/O."""

@@ -12,9 +12,9 @@ from rich.text import Text
 
 from reknit.cli import status_lines
 from reknit.launcher import output
-from reknit.runtime.wording import counted
+from reknit.runtime.formatting import counted
 
-from .key_actions import Screen
+from .screen import Screen
 
 KEYS = "↑ ↓ choose   d drain worker   D drain its node   s scale   q quit"
 _MOST_ALERTS = 6

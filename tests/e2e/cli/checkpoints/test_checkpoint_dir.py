@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from reknit.events import JobSubmitted
-from reknit.launcher.enter_job import saving_here
 from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
+from reknit.launcher.submission import saving_here
 from reknit.runtime.errors import UsageError
 from support.launchers import Place
 

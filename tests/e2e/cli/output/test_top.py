@@ -17,9 +17,9 @@ import pytest
 from rich.console import Console
 
 from reknit.cli import status_lines
+from reknit.cli.top.app import keys_in
 from reknit.cli.top.drawing import draw
-from reknit.cli.top.key_actions import Drain, Quit, Scale, Screen, press
-from reknit.cli.top.keyboard import keys_in
+from reknit.cli.top.screen import Drain, Quit, Scale, Screen, press
 from reknit.events import WorkerStuck
 from reknit.status.json_report import report
 from support.agents import until

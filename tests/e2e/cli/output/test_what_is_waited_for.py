@@ -6,7 +6,7 @@ import time
 
 from reknit.events import WorldChanged
 from reknit.launcher.progress import AGAIN, Awaited, missing
-from reknit.status.fold import see
+from reknit.status.reducer import see
 from reknit.status.status import Status
 from support.launchers import Place
 

@@ -11,7 +11,7 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentLeft, WorkerExited
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from support.agents import AgentUnderTest, agent, alive, until
 
 FOREVER = "import time\nprint('runs', flush=True)\nwhile True:\n    time.sleep(0.05)\n"

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointFailed, CheckpointRequested, CheckpointWritten
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from support.scripts.changing import fade
 from support.worker_group import Crew, until
 

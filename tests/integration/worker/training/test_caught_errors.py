@@ -10,7 +10,7 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from reknit.worker.training.exception_listener import ErrorListener
 from support.scripts.catching import train
 from support.worker_group import Crew, alone, until

@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerRefused
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from reknit.worker.training.gradient.module_buffers import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train

@@ -23,7 +23,7 @@ from reknit.events import (
     WorkerFailed,
     WorkerFinished,
 )
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from reknit.runtime.errors import UsageError
 from support.scripts.examined import DATA, MICRO, SAMPLES
 from support.worker_group import Crew, alone, until

@@ -10,7 +10,7 @@ import torch
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished, WorkerLeaving
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from support.scripts.leavers import train
 from support.worker_group import Crew, Gate, until
 

@@ -18,7 +18,7 @@ from torch.optim import lr_scheduler
 import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.events import RingBroken, WorkerDiverged, WorkerRefused
-from reknit.launcher.broker.nats_server import Broker
+from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.process import script_misuse

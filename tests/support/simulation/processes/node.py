@@ -11,14 +11,13 @@ import random
 from collections.abc import Sequence
 from typing import Literal, Protocol, TypeAlias
 
-from reknit.config.discovery.address import Address
+from reknit.config.address import Address
 from reknit.events import AgentJoined, NodeHeartbeat, WorkerDying, WorkerExited, WorkerStarted, heartbeats
-from reknit.gossip.gossip import Gossip
-from reknit.gossip.happening import Happening
-from reknit.gossip.identity import Self
-from reknit.gossip.members.roster_and_observer_rings import Roster
-from reknit.gossip.packets.message import Packet
-from reknit.gossip.preset import Preset
+from reknit.gossip.config import Preset, Self
+from reknit.gossip.dissemination import Happening
+from reknit.gossip.members import Roster
+from reknit.gossip.messages import Packet
+from reknit.gossip.protocol import Gossip
 from support.simulation.clock import Clock
 
 from .broker import Broker

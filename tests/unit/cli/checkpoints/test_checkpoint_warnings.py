@@ -17,7 +17,7 @@ from reknit.events import (
 )
 from reknit.launcher.outcome import unsaved
 from reknit.launcher.progress import line_of
-from reknit.status.fold import see
+from reknit.status.reducer import see
 from reknit.status.status import Status
 
 FULL = "w0 cannot write to /ck: No space left on device"

@@ -28,9 +28,9 @@ from reknit.events import (
 from reknit.launcher.outcome import Ending, Failures, lines
 from reknit.launcher.progress import line_of, live_line, mark, underway
 from reknit.sampling.micro_batch_assignment import split
-from reknit.status.describe_worker_counts import TO_GET_ONE
-from reknit.status.fold import hear, see
+from reknit.status.reducer import hear, see
 from reknit.status.status import Status
+from reknit.status.worker_counts import TO_GET_ONE
 
 TERMS = Terms(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.gossip.detection.reach_verdict import observers
-from reknit.gossip.preset import TRAIN
+from reknit.gossip.config import TRAIN
+from reknit.gossip.observers import observers
 from support.membership.fake_cluster import Town
 
 NAMES = tuple("abcdefgh")

@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import reknit
-from reknit.checkpoint.formats.find_weight_files import weight_files
+from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.checkpoint.initial_weights import reject_tracked_copies, take

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.status.explain_exit_status import in_words, signal_name
+from reknit.status.exit_status import in_words, signal_name
 from reknit.worker.agent.decision.broker_outage import OutageReporter
 from reknit.worker.agent.decision.exits import after_exit, pause_after
 from reknit.worker.agent.decision.frozen_process import Look, Notice, Stillness, follow

@@ -1,1 +1,0 @@
-"""The embedded NATS server: one process over one store directory."""

@@ -1,0 +1,451 @@
+"""Derives the status of a job from its events and heartbeats. All functions are pure.
+
+`see` applies one event of the log, and `hear` applies one heartbeat. The updates of nodes and alerts are in
+`reknit.status.nodes` and `reknit.status.alerts`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator
+
+from reknit.checkpoint.manifest import last_checkpoint_id, run_of
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Alert,
+    AlertSilenced,
+    AnyPulse,
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    CheckpointWritten,
+    Event,
+    HostsListed,
+    JobFinished,
+    JobInexact,
+    JobScaled,
+    JobStopAsked,
+    JobSubmitted,
+    Member,
+    ModeSelected,
+    NodeHeartbeat,
+    NodeHeld,
+    NodeReady,
+    RingRecovered,
+    ShardsPlanned,
+    StepsCommitted,
+    WorkerCaughtUp,
+    WorkerExited,
+    WorkerFailed,
+    WorkerFinished,
+    WorkerHeartbeat,
+    WorkerLeaving,
+    WorkerRefused,
+    WorkerRegistered,
+    WorkerStarted,
+    WorkerStuck,
+    WorkerUnreachable,
+    WorldChanged,
+)
+from reknit.leases import state
+from reknit.run import lifecycle
+
+from .alerts import alerts_of, with_alert, with_silence
+from .exit_status import ended_well, exit_in_words, last_line
+from .nodes import count_exit, seen, with_node
+from .status import GONE, MOST_LOSSES, MOST_WORLDS, Node, Saving, Status, Worker, WorldLine, finite
+
+WorkerTold = (
+    WorkerStarted
+    | WorkerRegistered
+    | WorkerRefused
+    | WorkerExited
+    | WorkerFailed
+    | WorkerLeaving
+    | WorkerCaughtUp
+    | WorkerFinished
+    | WorkerStuck
+    | WorkerUnreachable
+)
+
+
+def see(status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0) -> Status:
+    """Take in one event of the log, heard at `now` (monotonic) and said at `wall` (seconds since the epoch).
+
+    With `seq` 0 its place is not told: then late words of an agent before the present one count too.
+    """
+    leases = state.see(status.leases, event)
+    status = seen(_see(status, event, now, wall, seq), event, wall)
+    return status if status.leases is leases else dataclasses.replace(status, leases=leases)
+
+
+def _see(  # noqa: C901, PLR0911, PLR0912 - one line a kind
+    status: Status, event: Event, now: float, wall: float, seq: int
+) -> Status:
+    change, over = dataclasses.replace, status.finished is not None
+    match event:
+        case ModeSelected() | NodeReady() | WorldChanged(mode="restart"):
+            return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
+        case WorkerFailed() if event.rank >= 0:
+            return change(_apply_worker_event(status, event, now), failure=event)
+        case WorldChanged():
+            return _apply_membership_change(status, event, now, wall)
+        case JobSubmitted() if lifecycle.begins(event, status.run, over=over):
+            return _submitted(status, event, now)
+        case JobScaled():
+            return change(status, wanted=event.workers, lost={}, apart=frozenset())
+        case JobStopAsked():
+            return change(status, stopping=event.reason or "asked to stop")
+        case JobInexact() if event.run == status.run:
+            return change(status, inexact={**status.inexact, event.worker: event.difference})
+        case JobFinished() if lifecycle.ends(event, status.run, over=over):
+            return change(status, finished=event, lost={}, apart=frozenset())
+        case AgentJoined() | AgentLeft() | NodeHeld():
+            return with_node(status, event, wall, seq)
+        case HostsListed() if event.run == status.run:
+            return change(status, hosts=event.hosts)
+        case ShardsPlanned():
+            return change(status, plan=event)
+        case StepsCommitted() if event.run == status.run:
+            return _committed(status, event, now)
+        case CheckpointRestored() if event.run == status.run:
+            return _restored(status, event)
+        case RingRecovered():
+            worlds = tuple(
+                change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds
+            )
+            return change(status, worlds=worlds, committed_in=max(event.generation, status.committed_in))
+        case CheckpointRequested() | CheckpointWritten() | CheckpointCommitted() | CheckpointFailed():
+            return change(status, saving=_saving(status.saving, event, now))
+        case Alert():
+            return with_alert(status, event, wall)
+        case AlertSilenced():
+            return with_silence(status, event)
+    return _apply_worker_event(status, event, now) if isinstance(event, WorkerTold) else status
+
+
+def hear(status: Status, pulse: AnyPulse, now: float) -> Status:
+    """Take in one heartbeat; those of an older incarnation, or of nobody known, change nothing."""
+    return hear_all(status, ((pulse, now),))
+
+
+def hear_all(status: Status, pulses: Iterable[tuple[AnyPulse, float]]) -> Status:
+    """Take in heartbeats, each with when it was heard; of a thousand workers that is far cheaper than one by one."""
+    nodes, workers = dict(status.nodes), dict(status.workers)
+    for pulse, now in _with_ranks(pulses):
+        if isinstance(pulse, NodeHeartbeat):
+            node = nodes.get(pulse.node) or Node(pulse.node)
+            nodes[pulse.node] = dataclasses.replace(node, pulse=pulse, heard=now)
+            continue
+        worker = workers.get(pulse.worker)
+        if worker is None or worker.incarnation != pulse.incarnation:
+            continue
+        workers[pulse.worker] = dataclasses.replace(worker, pulse=pulse, heard=now)
+        if (pulse.generation, pulse.committed) > status.ahead:
+            status = _furthest(status, pulse, now)
+    return dataclasses.replace(status, nodes=nodes, workers=workers)
+
+
+def _with_ranks(pulses: Iterable[tuple[AnyPulse, float]]) -> Iterator[tuple[AnyPulse, float]]:
+    """Yield heartbeats, including those of ranks, which are part of their node's heartbeat."""
+    for pulse, now in pulses:
+        yield pulse, now
+        if isinstance(pulse, NodeHeartbeat):
+            yield from ((rank, now) for rank in pulse.ranks)
+
+
+def _furthest(status: Status, pulse: WorkerHeartbeat, now: float) -> Status:
+    """Take in how far the run is: only who is furthest tells of the newest step."""
+    moved = now if pulse.committed > 0 else status.moved
+    status = dataclasses.replace(status, ahead=(pulse.generation, pulse.committed), moved=moved)
+    if pulse.loss_finite and pulse.loss is not None and finite(pulse.loss) is not None:
+        return dataclasses.replace(status, not_finite=-1, finite_at=pulse.committed)
+    if not pulse.loss_finite and status.not_finite < 0:
+        return dataclasses.replace(status, not_finite=max(pulse.committed - 1, 0))
+    return status
+
+
+def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
+    return Status(
+        status.job,
+        run=event.run,
+        spec=event,
+        mode=event.mode,
+        changed=now,
+        nodes={
+            name: Node(name, node.host, labels=node.labels, room=node.room, seen=node.seen, arrival=node.arrival)
+            for name, node in status.nodes.items()
+            if node.up
+        },
+        wanted=event.max_nodes * event.nproc_per_node,
+        **alerts_of(status),
+    )
+
+
+def _restored(status: Status, event: CheckpointRestored) -> Status:
+    """Whoever restored has the state: the others learn from it."""
+    worker = status.workers.get(event.worker)
+    role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
+    workers = status.workers
+    if worker is not None and role is not None and worker.state == "learning":
+        workers = {**workers, event.worker: dataclasses.replace(worker, state=role, current=True)}
+    losses = tuple(point for point in status.losses if point[0] < event.step)
+    saving = dataclasses.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
+    return dataclasses.replace(
+        status,
+        committed=event.step,
+        committed_in=event.generation,
+        losses=losses,
+        loss=losses[-1][1] if losses else None,
+        saving=saving,
+        not_finite=-1,
+        finite_at=0,
+        workers=workers,
+    )
+
+
+def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
+    count = event.last + 1
+    if event.generation < status.committed_in or count <= status.committed:
+        return status
+    status = dataclasses.replace(
+        status,
+        committed=count,
+        committed_in=event.generation,
+        moved=now,
+        computed_again=status.computed_again + event.computed_again,
+    )
+    if event.loss is None:
+        return status
+    if finite(event.loss) is None:
+        if count < status.finite_at and status.not_finite < 0:
+            return dataclasses.replace(status, loss=event.loss)  # records come late: it is finite again by now
+        first = event.last if status.not_finite < 0 else status.not_finite
+        return dataclasses.replace(status, loss=event.loss, not_finite=first)
+    losses = (*status.losses, (event.last, event.loss))
+    losses = losses[::2] if len(losses) > MOST_LOSSES else losses
+    return dataclasses.replace(status, loss=event.loss, losses=losses, not_finite=-1)
+
+
+def _saving(
+    saving: Saving, event: CheckpointRequested | CheckpointWritten | CheckpointCommitted | CheckpointFailed, now: float
+) -> Saving:
+    match event:
+        case CheckpointRequested():
+            return dataclasses.replace(
+                saving, in_flight=event.checkpoint, begun=saving.begun and saving.in_flight == event.checkpoint
+            )
+        case CheckpointWritten():
+            last = last_checkpoint_id(run_of(event.checkpoint), event.step, event.generation)
+            if event.checkpoint == last != saving.checkpoint:
+                return dataclasses.replace(saving, in_flight=event.checkpoint, begun=True)  # nobody asks for that one
+            begun = saving.begun or event.checkpoint == saving.in_flight
+            return saving if begun == saving.begun else dataclasses.replace(saving, begun=begun)
+        case CheckpointCommitted():
+            return Saving(event.step, event.checkpoint, event.path, now)
+        case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
+            return saving  # each writer says it of its own part, and one may be late: the checkpoint is there
+        case CheckpointFailed():
+            in_flight = "" if saving.in_flight == event.checkpoint else saving.in_flight
+            # one that was asked for at a later step than the run stops at is followed by the last one: nothing failed
+            counts = not event.superseded
+            return dataclasses.replace(
+                saving,
+                in_flight=in_flight,
+                begun=saving.begun and bool(in_flight),
+                failed=event.reason if counts else saving.failed,
+                failed_id=event.checkpoint,
+                failures=saving.failures + counts,
+            )
+
+
+def _apply_worker_event(status: Status, event: WorkerTold, now: float) -> Status:
+    """Take in what is said of a worker."""
+    name, incarnation = event.worker, event.incarnation
+    known = status.workers.get(name)
+    if known is not None and incarnation < known.incarnation:
+        return status
+    if isinstance(event, WorkerUnreachable) and not (event.refused or event.lost):
+        return status  # no answer alone says nothing
+    if known is None or incarnation > known.incarnation:
+        known = Worker(name, incarnation, since=now)
+    if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
+        status = dataclasses.replace(status, terms=event.terms)
+    members = status.world.members if status.world is not None else ()
+    role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), "")
+    if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
+        return status  # its connection is new
+    worker = _told(known, event)
+    if isinstance(event, WorkerExited):
+        status = count_exit(status, known, event)
+    if isinstance(event, WorkerCaughtUp) and known.state == "learning" and role:
+        worker = dataclasses.replace(worker, state=role)
+    if isinstance(event, WorkerRegistered) and status.teaches:
+        worker = dataclasses.replace(worker, state="learning")
+    return dataclasses.replace(status, workers={**status.workers, name: worker})
+
+
+def _told(worker: Worker, event: WorkerTold) -> Worker:  # noqa: PLR0911 - one return a kind of event
+    change = dataclasses.replace
+    match event:
+        case WorkerStarted():
+            return change(worker, node=event.node, pid=event.pid)
+        case WorkerRegistered():
+            return change(worker, node=event.node, pid=event.pid, state="ready", note="", current=False)
+        case WorkerCaughtUp():
+            note = f"caught up at step {event.step}" if worker.state == "learning" else worker.note
+            state = "ready" if worker.state == "learning" else worker.state
+            return change(worker, state=state, note=note, current=True)
+        case WorkerRefused():
+            return change(worker, state="refused", note=event.reason)
+        case WorkerExited():
+            state = "finished" if ended_well(event) and worker.state != "lost" else "dead"
+            return change(worker, node=event.node, state=state, note=exit_in_words(event), exit=event, stuck="")
+        case WorkerFailed():
+            return change(worker, note=last_line(event))
+        case WorkerLeaving():
+            return change(worker, state="leaving", note=event.reason)
+        case WorkerFinished():
+            return change(worker, state="finished", note=f"finished after step {event.step}")
+        case WorkerUnreachable():
+            note = event.error if event.lost else f"nobody listens at {event.address} any more"
+            return worker if worker.state in GONE else change(worker, state="lost", note=note, current=False)
+        case WorkerStuck():
+            return change(worker, stuck="" if event.state.startswith(("R", "S")) else event.state)
+
+
+def _apply_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+    """Take in a world: who is in it, who was lost, who learns."""
+    if world.run != status.run:
+        status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
+    if status.world is not None and world.generation <= status.world.generation:
+        return status
+    members = {m.worker for m in world.members}
+    before = {m.worker: m.incarnation for m in status.world.members} if status.world else {}
+    workers, lost = dict(status.workers), dict(status.lost)
+    for name in world.removed:
+        worker = workers.get(name)
+        if worker is not None and worker.incarnation > before.get(name, worker.incarnation):
+            lost[name] = world.reason  # the life that was removed; the next one of that name is here already
+        elif worker is not None and worker.state not in ("leaving", "finished"):
+            lost[name] = world.reason
+            state = "dead" if worker.exit else "lost"
+            workers[name] = dataclasses.replace(worker, state=state, note=world.reason, current=False)
+    _take_in(workers, world, now)
+    resumes = world.status == "running" and (status.world is None or status.world.status != "running")
+    filled = 0 < status.wanted <= len(members)
+    lost = {} if filled or world.status == "finished" else {w: why for w, why in lost.items() if w not in members}
+    line = WorldLine(
+        world.generation,
+        world.status,
+        tuple(m.worker for m in world.members),
+        world.reason,
+        world.added,
+        world.removed,
+        wall,
+        planned=world.planned,
+    )
+    status = dataclasses.replace(
+        status,
+        world=world,
+        changed=now,
+        began=now if resumes else status.began,
+        workers=workers,
+        lost=lost,
+        apart=(status.apart | frozenset(world.apart)) & lost.keys(),
+        worlds=(*status.worlds[-MOST_WORLDS + 1 :], line),
+    )
+    return _outside(status)
+
+
+def _take_in(workers: dict[str, Worker], world: WorldChanged, now: float) -> None:
+    """Give the members of a new world their states; if nobody among them has the run's, all begin with the same."""
+    members = [_member(workers.get(m.worker), m, now) for m in world.members]
+    have = any(w.current for w in members)
+    for m, w in zip(world.members, members, strict=True):
+        current = w.current or (not have and world.status == "running")
+        state = w.state
+        if state not in ("leaving", "finished"):
+            state = m.role if current or not have else "learning"
+        note = "" if state in (m.role, "learning") else w.note
+        workers[m.worker] = dataclasses.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
+
+
+def _member(worker: Worker | None, member: Member, now: float) -> Worker:
+    if worker is None or worker.incarnation != member.incarnation:
+        return Worker(member.worker, member.incarnation, since=now)
+    return worker
+
+
+def _outside(status: Status) -> Status:
+    """Whoever waits outside a new world learns if that ring runs, else it only waits."""
+    inside = {m.worker for m in status.world.members} if status.world else set()
+    before, after = ("ready", "learning") if status.teaches else ("learning", "ready")
+    workers = {
+        name: dataclasses.replace(w, state=after) if name not in inside and w.state == before and not w.current else w
+        for name, w in status.workers.items()
+    }
+    return dataclasses.replace(status, workers=workers)
+
+
+def _apply_restart_mode_event(
+    status: Status, event: ModeSelected | NodeReady | WorldChanged, now: float, wall: float
+) -> Status:
+    """Return the status after one event of the current run. The arguments are those of ``fold.see``."""
+    if status.mode == "ring":
+        return status
+    match event:
+        case ModeSelected():
+            return _mode_selected(status, event)
+        case NodeReady():
+            running = status.world is not None and status.world.status == "running"
+            idle = {(member.worker, member.incarnation): "" for member in event.members}
+            return _with_state(status, idle, "spare" if running else "ready")
+        case WorldChanged():
+            return _world(status, event, now, wall)
+
+
+def _mode_selected(status: Status, event: ModeSelected) -> Status:
+    if status.mode != "undecided":
+        return status
+    if event.mode == "restart":
+        return dataclasses.replace(status, mode="restart")
+    # The ranks are about to register as ring workers, and the attempt that started them is of no further interest.
+    processes = {(w.worker, w.incarnation): "" for w in status.workers.values()}
+    return dataclasses.replace(_with_state(status, processes, "starting"), mode="ring", world=None, worlds=(), lost={})
+
+
+def _world(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+    if status.world is not None and world.generation <= status.world.generation:
+        return status
+    lost_nodes = {evidence.about for evidence in world.evidence}
+    lost = {(w.worker, w.incarnation): world.reason for w in status.workers.values() if w.node in lost_nodes}
+    status = _with_state(status, lost, "lost")
+    if world.status == "running":
+        idle = {(w.worker, w.incarnation): "" for w in status.workers.values() if w.state == "ready"}
+        ranks = {(member.worker, member.incarnation): "" for member in world.members}
+        status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
+    names = tuple(member.worker for member in world.members)
+    line = WorldLine(
+        world.generation, world.status, names, world.reason, world.added, world.removed, wall, planned=world.planned
+    )
+    return dataclasses.replace(
+        status,
+        world=world,
+        worlds=(*status.worlds[-MOST_WORLDS + 1 :], line),
+        changed=now,
+        began=now if world.status == "running" else status.began,
+    )
+
+
+def _with_state(status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False) -> Status:
+    """Set the state and note of the living processes in ``notes``. With ``revive``, lost ones count as living."""
+    workers = {
+        name: dataclasses.replace(worker, state=state, note=notes[name, worker.incarnation])
+        if (name, worker.incarnation) in notes and (worker.state not in GONE or (revive and worker.exit is None))
+        else worker
+        for name, worker in status.workers.items()
+    }
+    return dataclasses.replace(status, workers=workers)
