@@ -30,7 +30,7 @@ from harness.job import Job, NotInTime, wait_for
 from harness.offspring import Offspring
 
 from reknit.events import WorkerDiverged, WorkerRefused
-from reknit.worker.collective.redundant_computation import EVERY, due
+from reknit.worker.collective.redundant_computation import INTERVAL, due
 
 WITHIN = 200
 """Steps in which a faulty worker must be named."""
@@ -38,7 +38,7 @@ MOST = 0.01
 """Share of the time that audits may take."""
 FILES = 600
 FAULTY = "n0-1"
-LATE = EVERY + 30
+LATE = INTERVAL + 30
 FAULTS: dict[str, tuple[str, ...]] = {
     "wrong product": ("--fault=product",),
     "wrong product later": ("--fault=product", f"--from-step={LATE}"),
@@ -66,7 +66,7 @@ def find(fault: str) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
         folder = Path(path)
         write_samples(folder / "samples")
-        args = [str(folder), *FAULTS[fault], f"--steps={began + WITHIN + EVERY}"]
+        args = [str(folder), *FAULTS[fault], f"--steps={began + WITHIN + INTERVAL}"]
         job = Job(offspring, folder, "audited.py", args, workers=3)
         job.start()
         with job.listening() as (_, log):
@@ -89,7 +89,7 @@ def cost(workers: int, slots: int, audits: int) -> dict[str, Any]:
     machine.wait_until_quiet(20.0)
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path, Offspring() as offspring:
         folder = Path(path)
-        args = [str(folder), f"--slots={workers * slots}", f"--steps={audits * EVERY + 20}"]
+        args = [str(folder), f"--slots={workers * slots}", f"--steps={audits * INTERVAL + 20}"]
         job = Job(offspring, folder, "audited.py", args, workers=workers)
         job.start()
         job.wait(PATIENCE)
@@ -99,13 +99,13 @@ def cost(workers: int, slots: int, audits: int) -> dict[str, Any]:
 
 def share(took: Sequence[float]) -> dict[str, Any]:
     """Return what audits cost, from the seconds of all steps."""
-    audited = range(EVERY, len(took), EVERY)  # the rare ones between them cost nothing in the long run
+    audited = range(INTERVAL, len(took), INTERVAL)  # the rare ones between them cost nothing in the long run
     plain = statistics.median(seconds for step, seconds in enumerate(took) if step > 10 and not due(step))
     more = statistics.median(
         took[step] - statistics.median(took[step - 10 : step] + took[step + 1 : step + 11]) for step in audited
     )
     return {
-        "share": round(max(0.0, more) / (EVERY * plain), 5),
+        "share": round(max(0.0, more) / (INTERVAL * plain), 5),
         "step_ms": round(1000 * plain, 3),
         "audit_ms": round(1000 * more, 3),
         "audits": len(audited),

@@ -18,9 +18,9 @@ import numpy as np
 
 from reknit.events import Range
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective import reduction
-from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.reduction import route
+from reknit.worker.collective import all_reduce
+from reknit.worker.collective.all_reduce import route
+from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.connect_neighbours import link_next, take_previous
 from reknit.worker.links.link import Link
@@ -115,17 +115,17 @@ class RingPeer:
         _check(self._last, self._slots, tolerance=0.0)
 
     def _reduce(self, shape: Shape, result: Buffer) -> None:
-        work = reduction.Reduction(
+        work = all_reduce.Reduction(
             step=self._step,
             slots=self._slots,
             shape=shape,
-            where=self._where,
+            route=self._where,
             previous=self._previous,
             following=self._following,
             result=result,
             chain=self._chain,
             own=lambda: self._own,
-            wishes=lambda: StepRequests(chain=self._chain),
+            requests=lambda: StepRequests(chain=self._chain),
             settle=lambda wishes: Settled(self._owners, chain=wishes.chain),
         )
         _, self._chain = work.run()

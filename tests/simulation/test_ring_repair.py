@@ -16,16 +16,15 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.events import Member, Terms, WorldChanged
+from reknit.events import Member, WorldChanged
 from reknit.run.ring_repair_without_broker import Death, left_out, name_in_ring
-from reknit.sampling.sample_order import course_of
-from reknit.worker.ring import shared_state
-from reknit.worker.ring.event_sink import Outlet
-from reknit.worker.ring.shared_state import SharedState
+from reknit.worker.collective.flat_layout import Shape
+from reknit.worker.ring import events as ev
+from reknit.worker.ring import protocol
+from reknit.worker.ring.protocol import Config, RingProtocol, Stage
+from reknit.worker.ring.verification import DataQueries
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "300"))
-COURSE = course_of(Terms(slots=1, micro_batch=1, samples=8, epochs=1, seed=0))
 NAMES = "abcde"
 
 
@@ -35,7 +34,7 @@ class History:
     def __init__(self, seed: int, *, majority: bool = False, name: Callable[..., str] = name_in_ring) -> None:
         self.chance, self.majority, self.name = random.Random(seed), majority, name
         self.lives = itertools.count(1)
-        self.living: dict[Member, SharedState] = {}
+        self.living: dict[Member, RingProtocol] = {}
         self.serves: dict[Member, WorldChanged] = {}
         self.known = {worker: self.start(worker) for worker in NAMES}  # as the log has them
         self.log: list[WorldChanged] = []
@@ -45,11 +44,11 @@ class History:
 
     def start(self, worker: str) -> Member:
         life = next(self.lives)
-        context = WorkerContext(
-            endpoint=Endpoint(url=""), job="j", run="r", node=worker, worker=worker, incarnation=life
-        )
+        config = Config(run="r", worker=worker, node=worker, slots=1)
         member = Member(worker=worker, incarnation=life, node=worker, pid=7, address="")
-        self.living[member] = SharedState(context, Outlet(), COURSE)
+        self.living[member] = RingProtocol(
+            config, DataQueries(lambda _: 1), Shape(()), incarnation=life, total=8, now=0
+        )
         return member
 
     def some(self) -> list[Member]:
@@ -68,7 +67,7 @@ class History:
         world = self.chance.choice(self.log[-2:])
         self.heard = max(self.heard, world.generation)
         for member in self.some():
-            self.living[member].hear(world)
+            self.living[member].handle(ev.MembershipChanged(world), 0)
 
     def kill(self) -> None:
         member = self.some()[0]
@@ -82,20 +81,20 @@ class History:
             silent = [Death(m.worker, m.pid, world.generation) for m in world.members if m not in side]
             deaths = silent if 2 * len(silent) < len(world.members) else []
         for member in side:
-            self.living[member].hear_deaths(deaths)
+            self.living[member].handle(ev.DeathsReported(tuple(deaths)), 0)
 
     def link(self, who: list[Member] | None = None) -> None:
         for member in who or self.some():
             state = self.living[member]
-            state.switch()
-            if state.outdated() and state.world is not None:
+            state._activate_pending_world()
+            if state.outdated and state.world is not None:
                 self.serves.pop(member, None)
                 if member in state.world.members:
-                    state.generation, state.without, state.reducing = state.world.generation, state.dead, True
+                    state.generation, state.bypassed, state.stage = state.world.generation, state.dead, Stage.REDUCING
                     self.serves[member] = state.world
 
     def ring_of(self, member: Member) -> tuple[Member, ...]:
-        return tuple(m for m in self.serves[member].members if m.worker not in self.living[member].without)
+        return tuple(m for m in self.serves[member].members if m.worker not in self.living[member].bypassed)
 
     def links(self) -> Iterator[tuple[Member, Member]]:
         """Who has dialled whom, and was taken for the one that was expected."""
@@ -104,7 +103,7 @@ class History:
             to = ring[(ring.index(member) + 1) % len(ring)]
             if to in self.serves and (theirs := self.living[to]).generation == mine.generation:
                 expected = self.ring_of(to)[self.ring_of(to).index(to) - 1]
-                if self.name(expected.worker, theirs.without) == self.name(member.worker, mine.without):
+                if self.name(expected.worker, theirs.bypassed) == self.name(member.worker, mine.bypassed):
                     yield member, to
 
     def check(self) -> dict[tuple[Member, ...], WorldChanged]:
@@ -133,12 +132,12 @@ def test_there_are_never_two_rings_and_the_living_go_on_once_all_are_told() -> N
         repaired += bool(history.repaired)
         everybody = tuple(history.living)
         for state in history.living.values():
-            state.hear(WorldChanged(len(history.log) + 1, "r", "running", everybody))
+            state.handle(ev.MembershipChanged(WorldChanged(len(history.log) + 1, "r", "running", everybody)), 0)
         history.link(list(everybody))
         for move in (history.kill, history.tell, history.link) * 3:
             move()
         for state in history.living.values():
-            state.hear_deaths(history.deaths)
+            state.handle(ev.DeathsReported(tuple(history.deaths)), 0)
         history.link(list(history.living))
         assert list(history.check()) == [tuple(m for m in everybody if m in history.living)], seed
     assert repaired > HISTORIES / 10, "else it tries too little"
@@ -160,7 +159,7 @@ def test_a_death_that_counted_in_any_generation_would_make_a_second_ring(monkeyp
         moved = [dataclasses.replace(d, generation=world.generation) for d in deaths if d.worker in ended]
         return left_out(world, moved, least)
 
-    monkeypatch.setattr(shared_state, "left_out", unfenced)
+    monkeypatch.setattr(protocol, "left_out", unfenced)
     with pytest.raises(AssertionError, match="two rings"):  # noqa: PT012
         for seed in range(5000):
             history = History(seed)

@@ -11,7 +11,7 @@ import pytest
 from reknit.events import JobSubmitted
 from reknit.run import lifecycle
 from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
-from reknit.worker.ring.save_before_leave import LastSave
+from reknit.worker.ring.checkpoint_timing import LeaveCheckpoint
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 80
@@ -116,8 +116,8 @@ def forgets_the_dead(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def waits_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LastSave, "due", lambda _self, _now, _step: False)
-    monkeypatch.setattr(LastSave, "left", lambda _self, _now: 0.0)
+    monkeypatch.setattr(LeaveCheckpoint, "is_due", lambda _self, _now, _step: False)
+    monkeypatch.setattr(LeaveCheckpoint, "remaining", lambda _self, _now: 0.0)
 
 
 def begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:

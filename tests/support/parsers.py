@@ -50,9 +50,9 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.runtime.errors import MALFORMED, ReknitError
     from reknit.security import authority, key_file
     from reknit.services.monitor.page_server import actions
-    from reknit.worker.collective import buffer_schema, pieces, resend_result, step_agreement
+    from reknit.worker.collective import flat_layout, recovery_collectives, step_agreement
     from reknit.worker.links import frames, mutual_tls, peer_authentication, peer_connection
-    from reknit.worker.ring import recovery_decision
+    from reknit.worker.ring import recovery
     from reknit.worker.state import serialization, value_bytes
     from reknit.worker.state.tracked import Tracked
     from support.samples import SAMPLES
@@ -140,7 +140,7 @@ TLS = mutual_tls.MutualTls(str(KEY), "j")
 ((AUTHORITY, MINE),) = TLS._credentials().items()
 OFFER = mutual_tls._Handshake(MINE, server=False).step(b"")
 HELLO = peer_authentication.Hello("j", "ring", 1, "a", 1, "b")
-SHAPE = pieces.Shape((pieces.Section("f4", 0, 8, 4),), b"a").encode()
+SHAPE = flat_layout.Shape((flat_layout.Section("f4", 0, 8, 4),), b"a").encode()
 
 
 def records(data: bytes) -> None:
@@ -186,18 +186,22 @@ add(
     frames.Header(frames.Kind.FINAL, 1, 1, 1, 1, 1).pack(),
 )
 add("side message", lambda data: peer_connection.receive(peer(data)), codec.pack({"at_least": 1}))
-add("shape", pieces.Shape.decode, SHAPE)
-add("contents", lambda data: buffer_schema.unpack(zlib.compress(data)), codec.pack([["w", "float32", [2], "gradient"]]))
+add("shape", flat_layout.Shape.decode, SHAPE)
+add(
+    "contents",
+    lambda data: flat_layout.unpack_schema(zlib.compress(data)),
+    codec.pack([["w", "float32", [2], "gradient"]]),
+)
 add(
     "agreement",
     step_agreement.decode,
     *(head + codec.pack(example(kind)) for kind, head in step_agreement._HEADS.items()),
 )
-add("roll call", lambda data: codec.decode(data, recovery_decision.Entry), codec.pack(example(recovery_decision.Entry)))
+add("roll call", lambda data: codec.decode(data, recovery.Report), codec.pack(example(recovery.Report)))
 add(
     "result",
-    lambda data: resend_result._committed(1, data),
-    codec.pack([codec.pack(example(resend_result.Committed)), SHAPE]),
+    lambda data: recovery_collectives._decode_result_header(1, data),
+    codec.pack([codec.pack(example(recovery_collectives.Committed)), SHAPE]),
 )
 add("gossip", gossip, codec.pack(example(Packet)))
 add("page", actions.read, json.dumps(example(actions.Asked)).encode())

@@ -1,162 +1,381 @@
-"""A transport over a process group: gradients go from device to device; the rest of the ring stays on its own links.
+"""A transport that reduces over a torch process group, such as NCCL, so that gradients move directly between GPUs.
 
-One step: all tell each other, over the links, that their slots are computed; the pieces go round in ticks
-(`ordered_fold`); then the control piece goes round the links as ever, and carries what the result must hash to.
+In each step, the members first confirm over the ring's links that their slots are computed. `OrderedReduce` then
+reduces the chunks over the process group. Finally the control message travels over the links, as with TCP.
 
-The engine thread never blocks in the group: a thread does, while the engine watches the links. When they break, the
-group and that thread are left behind, and the next generation has its own.
+The ring thread never blocks inside the process group. A helper thread does, while the ring thread watches the links. If
+a link breaks, the group and the helper thread are abandoned, and the next ring creates its own. The groups are not
+registered with ``torch.distributed``, so they cannot interfere with the script's groups or with earlier generations.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import os
 import select
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, NoReturn, TypeVar
+from datetime import timedelta
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import numpy as np
 import torch
+import torch.distributed as dist
 import xxhash
+from torch.distributed import Store  # type: ignore[attr-defined]  # It is public, but not in `__all__`.
 
-from reknit.runtime.errors import ReknitError
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
 
-from . import process_group
-from .all_gather import circulate
-from .ordered_fold import Folded, OrderedFold
-from .process_group import Group, Make, MeetingStore
-from .reduction import Reduction, Route
+from .all_reduce import Reduction, Route
+from .flat_layout import Shape
+from .recovery_collectives import all_gather
 from .step_agreement import Settled
 
+BackendFactory = Callable[[Store, int, int], Any]
+"""Creates a torch backend, such as ``ProcessGroupNCCL``, from a store, a rank and a size. It may block."""
+
+_ABORT_TIMEOUT = timedelta(seconds=30)
+"""The time after which torch reports that an abort has not finished."""
+_SETTINGS = {
+    "TORCH_NCCL_BLOCKING_WAIT": "1",  # The watchdog thread would terminate the process when a peer dies.
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+}
+
+
+class RendezvousStore(Store):
+    """The store in which the members of a backend find each other, implemented as one all-gather.
+
+    Each member publishes the first value that it sets, or nothing if it reads first. With NCCL, rank 0 sets an ID and
+    the other ranks read it. Only members that are connected in the same ring can therefore form a group.
+
+    Args:
+        exchange: All-gathers one item for each member. It may block.
+    """
+
+    def __init__(self, exchange: Callable[[Any], Sequence[Any]]) -> None:
+        super().__init__()
+        self._exchange = exchange
+        self._values: Mapping[str, bytes] | None = None
+
+    def _rendezvous(self, *mine: tuple[str, bytes]) -> Mapping[str, bytes]:
+        if self._values is None:
+            gathered = self._exchange([list(item) for item in mine])
+            self._values = {str(key): bytes(value) for items in gathered for key, value in items}
+        return self._values
+
+    def set(self, key: str, value: str | bytes) -> None:
+        """Publish a value. Only the first value reaches the other members."""
+        self._rendezvous((key, value.encode() if isinstance(value, str) else bytes(value)))
+
+    def get(self, key: str) -> bytes:
+        """Return the value that some member has published."""
+        return self._rendezvous()[key]
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002 - `Store` requires it.
+        """Wait for keys. The links' own timeouts apply instead of `timeout`."""
+        for key in keys:
+            self.get(key)
+
+
+class Group:
+    """One member's handle on a process group."""
+
+    def __init__(self, backend: Any, rank: int, size: int) -> None:
+        self._backend = backend
+        self._previous, self._next = (rank - 1) % size, (rank + 1) % size
+
+    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> Callable[[], None]:
+        """Start to send to the next member and to receive from the previous one.
+
+        The returned function makes the device's current stream wait for the transfers. On a CPU it blocks the caller.
+        """
+        return _torch_compat.batch_send_recv(self._backend, out, self._next, into, self._previous)
+
+
+def abort_backend(backend: Any) -> threading.Thread:
+    """Abort a backend and release its resources on a new thread, because that can take a long time."""
+    thread = threading.Thread(target=backend.abort, name="group-abort", daemon=True)
+    thread.start()
+    return thread
+
+
+def nccl_backend(device: torch.device) -> BackendFactory:
+    """Return a factory for NCCL backends with one GPU for each member.
+
+    The membership service decides which workers have failed, so torch must not terminate the process when a group
+    breaks. Environment variables that the user has set take precedence.
+    """
+    for name, value in _SETTINGS.items():
+        os.environ.setdefault(name, value)
+
+    def make(store: Store, rank: int, size: int) -> Any:
+        kind: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
+        options = kind.Options()
+        _torch_compat.set_backend_timeout(options, _ABORT_TIMEOUT)
+        backend = kind(store, rank, size, options)
+        with torch.cuda.device(device):
+            backend.eager_connect_single_device(device)
+        return backend
+
+    return make
+
+
+CHUNK_BYTES = 4 << 20
+"""The size of one transfer. It saturates the links between GPUs, and is small compared with a model."""
+_DTYPES = {"f4": torch.float32, "f8": torch.float64, "raw": torch.uint8}
+
+
+class PeerExchange(Protocol):
+    """Transfers chunks between neighbors. `Group` implements this."""
+
+    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> Callable[[], None]:
+        """Start to send to the next member and to receive from the previous one. Returns a function that waits."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ReduceSummary:
+    """What a worker has observed during an all-reduce, apart from the result."""
+
+    sent: bytes  # The checksums of the partial sums that this worker has sent.
+    received: bytes  # The checksums of those that it has received. They must equal the previous worker's `sent`.
+    finite: bool  # The partial sum at this worker contains no NaN or Inf.
+
+
+def outgoing_chunks(tick: int, place: int, route: Route, count: int) -> list[int]:
+    """Return the chunks that a place sends in a tick. A partial sum precedes a final chunk."""
+    ends = route.last + route.size - 1
+    return [tick - at for at in (place, place + route.size) if 0 <= at < ends and 0 <= tick - at < count]
+
+
+class OrderedReduce:
+    """One member's part in an all-reduce that performs the same additions in the same order as `Reduction`.
+
+    A chunk passes through ``last + size`` positions. It starts at position 0, is final at position ``last``, and then
+    travels on until every member has it. Position p is at place ``p % size``, and chunk n leaves it in tick ``n + p``.
+    In each tick a member thus sends and receives at most one partial sum and one final chunk, and no headers are
+    needed.
+    """
+
+    def __init__(
+        self,
+        route: Route,
+        shape: Shape,
+        own: Sequence[Buffer],  # This worker's slots, in order.
+        result: Buffer,  # Receives the result, in host memory.
+        *,
+        device: torch.device,
+    ) -> None:
+        self._route = route
+        self._own = own
+        self._chunks = shape.chunks(CHUNK_BYTES)
+        self._device = device
+        self._result = torch.from_numpy(result)
+        self._total = torch.empty(result.nbytes, dtype=torch.uint8, device=device)
+        zero = torch.zeros((), dtype=torch.int64, device=device)
+        self._sent, self._received = [zero], [zero]
+        self._finite = torch.ones((), dtype=torch.bool, device=device)
+
+    def run(self, group: PeerExchange | None) -> ReduceSummary:
+        """Run all ticks, and block until the result is complete. `group` is None if this is the only member."""
+        route, count = self._route, len(self._chunks)
+        mine = self._upload(-route.place)
+        for tick in range(count + route.last + route.size - 1):
+            number = tick - route.place
+            if route.place <= route.last and 0 <= number < count:
+                self._add(number, mine)
+            out = outgoing_chunks(tick, route.place, route, count)
+            into = outgoing_chunks(tick, (route.place - 1) % route.size, route, count)
+            finish = _nothing
+            if group is not None and (out or into):
+                finish = group.exchange([self._view(n) for n in out], [self._view(n) for n in into])
+            mine = self._upload(number + 1)  # The upload overlaps with the transfers.
+            finish()
+            for arrived in into:
+                if tick - arrived >= route.last:
+                    self._download(arrived)
+        # Reading these values synchronizes the stream.
+        return ReduceSummary(_bytes(self._sent), _bytes(self._received), bool(self._finite))
+
+    def _upload(self, number: int) -> list[torch.Tensor]:
+        """Start to copy one chunk of this worker's slots to the device."""
+        if self._route.place > self._route.last or not 0 <= number < len(self._chunks):
+            return []
+        chunk = self._chunks[number]
+        parts = [torch.from_numpy(slot[chunk.start : chunk.end]).view(_DTYPES[chunk.dtype]) for slot in self._own]
+        return [part.to(self._device, non_blocking=True) for part in parts]
+
+    def _add(self, number: int, slots: Sequence[torch.Tensor]) -> None:
+        """Add this worker's slots, in order, to the partial sum of the earlier slots."""
+        route, chunk, total = self._route, self._chunks[number], self._view(number)
+        values = total.view(_DTYPES[chunk.dtype])
+        if route.place == 0:
+            values.copy_(slots[0])
+            slots = slots[1:]
+        else:
+            self._received.append(_checksum(total))
+        for slot in slots if chunk.dtype != "raw" else ():
+            values += slot
+        self._finite &= torch.isfinite(values[: chunk.gradients // values.element_size()]).all()
+        if route.place == route.last:
+            self._download(number)
+        else:
+            self._sent.append(_checksum(total))
+
+    def _view(self, number: int) -> torch.Tensor:
+        return self._total[self._chunks[number].start : self._chunks[number].end]
+
+    def _download(self, number: int) -> None:
+        """Start to copy a final chunk into the result."""
+        chunk = self._chunks[number]
+        self._result[chunk.start : chunk.end].copy_(self._view(number), non_blocking=True)
+
+
+def _nothing() -> None:
+    """Do nothing, because no transfer was started."""
+
+
+def _checksum(chunk: torch.Tensor) -> torch.Tensor:
+    """Return a checksum that changes if any single bit of the chunk changes."""
+    return chunk.view(torch.int32).sum(dtype=torch.int64)
+
+
+def _bytes(sums: Sequence[torch.Tensor]) -> bytes:
+    return torch.stack(list(sums)).cpu().numpy().tobytes()
+
+
 T = TypeVar("T")
-_SLICE = 0.05
-"""Seconds between looks at whether the world has moved on."""
-PATIENCE = 30.0
-"""Seconds without an end of a fold until it has failed: all members have begun it, so nobody computes meanwhile."""
-EXPLAIN = 1.0
-"""Seconds that a failure waits for its cause to show: a link that ends, or a newer world."""
-ATTEMPTS = 3
-"""Failures in a row, though no link broke and the world stayed, until the run fails with them."""
-_FAREWELL = 2.0
-"""Seconds that the end of a session waits for groups to be gone."""
+_POLL_INTERVAL = 0.05
+"""Seconds between checks for a membership change."""
+REDUCE_TIMEOUT = 30.0
+"""Seconds after which an all-reduce has failed. This includes no computation, because all slots are ready."""
+DIAGNOSIS_TIMEOUT = 1.0
+"""Seconds to wait after a failure for its cause to appear as a closed link or a membership change."""
+MAX_FAILURES = 3
+"""The number of consecutive failures without such a cause after which the run fails."""
+_CLOSE_TIMEOUT = 2.0
+"""Seconds to wait at the end of a session for aborted groups to release their resources."""
 
 
-class Unusable(ReknitError):
-    """Members reach each other over the ring's links, but not as a process group."""
+class ProcessGroupUnusable(ReknitError):
+    """The members can reach each other over the ring's links, but not over the process group."""
 
 
 class GroupTransport:
-    """See `interface.Transport`.
+    """Reduces over a process group, which it creates again for each ring.
 
     Args:
-        device: where gradients are added up.
+        device: The device that adds the gradients.
+        interrupted: Returns whether the membership has changed.
     """
 
-    def __init__(self, device: torch.device, make: Make, moved: Callable[[], bool]) -> None:
+    def __init__(self, device: torch.device, make: BackendFactory, interrupted: Callable[[], bool]) -> None:
         self._device = device
         self._make = make
-        self._moved = moved
+        self._interrupted = interrupted
         self._previous: Link | None = None
         self._watch: LinkWatch | None = None
         self._backend: Any = None
-        # a stream of its own: what the script computes meanwhile is not waited for
+        # A separate stream does not wait for the script's computations.
         self._stream: torch.cuda.Stream | None = None
-        self._left: list[threading.Thread] = []
+        self._aborting: list[threading.Thread] = []
         self._failures = 0
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
-        """See `interface.Transport`."""
+        """Reduce one step, and return its agreement and the new rolling hash."""
         try:
             own = work.assemble()
             if work.previous is not self._previous or (work.previous is not None and self._backend is None):
-                self._enter(work.where, work.previous, work.following)
-            folded = self._fold(work, own)
+                self._create_group(work.route, work.previous, work.following)
+            summary = self._reduce_chunks(work, own)
         except (LinkBroken, WorldMoved):
-            self._leave()
+            self._destroy_group()
             raise
-        except ReknitError:  # of this worker's own slots
+        except ReknitError:  # This worker's own slots have caused the error.
             raise
-        except Exception as failed:  # noqa: BLE001 - libraries raise what they like
-            self._explain(failed)
+        except Exception as failed:  # noqa: BLE001 - Backends raise arbitrary exception types.
+            self._diagnose(failed)
         self._failures = 0
         digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
         digest.update(work.result.data)
-        return work.conclude(digest, sent=folded.sent, got=folded.got, doubt=not folded.finite)
+        return work.conclude(digest, sent=summary.sent, received=summary.received, maybe_nonfinite=not summary.finite)
 
-    def _fold(self, work: Reduction, own: Sequence[Buffer]) -> Folded:
-        where, stream = work.where, self._stream
-        group = Group(self._backend, where.place, where.size) if self._backend is not None else None
+    def _reduce_chunks(self, work: Reduction, own: Sequence[Buffer]) -> ReduceSummary:
+        route, stream = work.route, self._stream
+        group = Group(self._backend, route.place, route.size) if self._backend is not None else None
 
-        def run() -> Folded:
+        def run() -> ReduceSummary:
             with torch.cuda.stream(stream):
-                todo = OrderedFold(where, work.shape, own, work.result, device=self._device)
-                return todo.run(group)
+                reduction = OrderedReduce(route, work.shape, own, work.result, device=self._device)
+                return reduction.run(group)
 
         if self._watch is None:
             return run()
         try:
-            return self._watch.beside(run, PATIENCE)
+            return self._watch.run_in_thread(run, REDUCE_TIMEOUT)
         except BaseException:
-            work.result = np.empty(0, np.uint8)  # what is left behind may still write to the other one
+            work.result = np.empty(0, np.uint8)  # The abandoned thread may still write to the old buffer.
             raise
 
-    # ------------------------------------------------------------------------------------------------- generations
+    # ------------------------------------------------------------------------------------------------ Process groups
 
-    def _enter(self, where: Route, previous: Link | None, following: Link | None) -> None:
-        """Make the group of these links."""
-        self._leave()
+    def _create_group(self, route: Route, previous: Link | None, following: Link | None) -> None:
+        """Create the process group for these links."""
+        self._destroy_group()
         if self._device.type == "cuda":
             self._stream = torch.cuda.Stream(self._device)
         if previous is None or following is None:
             return
         self._previous = previous
-        self._watch = LinkWatch(previous, following, self._moved)
-        store = MeetingStore(functools.partial(circulate, where.place, where.size, previous, following))
-        make = functools.partial(self._make, store, where.place, where.size)
-        self._backend = self._watch.beside(make, late=process_group.abort)
+        self._watch = LinkWatch(previous, following, self._interrupted)
+        store = RendezvousStore(functools.partial(all_gather, route.place, route.size, previous, following))
+        make = functools.partial(self._make, store, route.place, route.size)
+        self._backend = self._watch.run_in_thread(make, on_late_result=abort_backend)
 
-    def _leave(self) -> None:
-        """Give up the group."""
+    def _destroy_group(self) -> None:
+        """Abort the process group in the background."""
         if self._backend is not None:
-            self._left = [thread for thread in self._left if thread.is_alive()]
-            self._left.append(process_group.abort(self._backend))
+            self._aborting = [thread for thread in self._aborting if thread.is_alive()]
+            self._aborting.append(abort_backend(self._backend))
         if self._watch is not None:
             self._watch.close()
         self._backend = self._watch = self._previous = self._stream = None
 
-    def _explain(self, failed: Exception) -> NoReturn:
-        """The group failed because some member is gone, not always a neighbour: the links or the world tell who.
+    def _diagnose(self, failed: Exception) -> NoReturn:
+        """Wait for the cause of a failure of the group. The failed member is not necessarily a neighbor.
 
         Raises:
-            LinkBroken: a link has ended; or nothing shows, and the ring is linked anew.
-            Unusable: nothing shows, again and again.
+            LinkBroken: A link was closed, or no cause has appeared and the ring should reconnect.
+            ProcessGroupUnusable: No cause has appeared several times in a row.
         """
         try:
             if self._watch is not None:
-                self._watch.until(lambda: False, EXPLAIN)
+                self._watch.wait_until(lambda: False, DIAGNOSIS_TIMEOUT)
         finally:
-            self._leave()
-        why = str(failed).strip().partition("\n")[0] or type(failed).__name__  # without the stack that C++ adds to it
+            self._destroy_group()
+        why = str(failed).strip().partition("\n")[0] or type(failed).__name__  # This omits the C++ stack trace.
         self._failures += 1
-        if self._failures >= ATTEMPTS:
-            raise Unusable(
+        if self._failures >= MAX_FAILURES:
+            raise ProcessGroupUnusable(
                 f"the process group failed {self._failures} times in a row while all links held: {why}",
                 hint="is a firewall between the nodes? The library uses ports of its own, --transport tcp does not",
             ) from failed
         raise LinkBroken("previous", f"process group: {why}") from failed
 
     def close(self) -> None:
-        """See `interface.Transport`; waits a little for what groups hold to be freed."""
-        self._leave()
-        deadline = time.monotonic() + _FAREWELL
-        for thread in self._left:
+        """Abort the group, and wait briefly until all groups have released their resources."""
+        self._destroy_group()
+        deadline = time.monotonic() + _CLOSE_TIMEOUT
+        for thread in self._aborting:
             thread.join(max(0.0, deadline - time.monotonic()))
 
 
@@ -164,77 +383,100 @@ class LinkWatch:
     """Waits for a process group while watching the ring's links.
 
     A process group reports neither the death of a neighbor nor a membership change, but both close a link.
-
-    Used like this: `watch = LinkWatch(previous, following, moved)`, `watch.until(lambda: work.done)`, `watch.close()`.
     """
 
-    def __init__(self, previous: Link | None, following: Link | None, moved: Callable[[], bool]) -> None:
-        self._moved = moved
-        self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+    def __init__(self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]) -> None:
+        self._interrupted = interrupted
+        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._poll = select.poll()
-        self._poll.register(self._bell, select.POLLIN)
+        self._poll.register(self._eventfd, select.POLLIN)
         self._sides: dict[int, str] = {}
         self._closed = False
-        self._lock = threading.Lock()  # nobody may write to the bell's number once it is another file's
+        self._lock = threading.Lock()  # It prevents a write to a descriptor number that was reused.
         for link in (previous, following):
             if link is not None and link.fileno() >= 0:
-                # only the end of the stream: frames that a faster neighbour has sent already must not wake us for ever
+                # Only watch for the end of the stream. Frames from a faster neighbor would cause a busy loop.
                 self._poll.register(link.fileno(), select.POLLRDHUP)
                 self._sides[link.fileno()] = link.side
 
-    def ring(self) -> None:
-        """Wake the waiter; any thread, also after `close`."""
+    def wake(self) -> None:
+        """Wake the waiting thread. Any thread may call this, even after `close`."""
         with self._lock:
             if not self._closed:
                 with contextlib.suppress(BlockingIOError):
-                    os.eventfd_write(self._bell, 1)
+                    os.eventfd_write(self._eventfd, 1)
 
-    def beside(
-        self, call: Callable[[], T], seconds: float | None = None, late: Callable[[T], Any] = lambda _: None
+    def run_in_thread(
+        self, call: Callable[[], T], seconds: float | None = None, on_late_result: Callable[[T], Any] = lambda _: None
     ) -> T:
-        """Return what a call returns that may block: it runs on a thread of its own, which is left behind if need be.
+        """Run a blocking call on a new thread, and return its result.
 
-        That is so after so many seconds too (`TimeoutError`); `late` gets what the call returns after it was left
-        behind.
+        The thread is abandoned if a link closes, the membership changes, or `seconds` elapse (`TimeoutError`). If the
+        call returns after that, `on_late_result` receives its result.
         """
         done: Future[T] = Future()
 
         def run() -> None:
             try:
                 done.set_result(call())
-            except BaseException as error:  # noqa: BLE001 - whatever it is, it is told to the thread that waits
+            except BaseException as error:  # noqa: BLE001 - The waiting thread raises it.
                 done.set_exception(error)
-            self.ring()
+            self.wake()
 
         threading.Thread(target=run, name="beside-links", daemon=True).start()
         try:
-            if not self.until(done.done, seconds):
+            if not self.wait_until(done.done, seconds):
                 raise TimeoutError(f"nothing within {seconds:g} s")
         except BaseException:
-            done.add_done_callback(lambda done: None if done.exception() else late(done.result()))
+            done.add_done_callback(lambda done: None if done.exception() else on_late_result(done.result()))
             raise
         return done.result()
 
-    def until(self, true: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Wait until `true()`, looked at whenever the bell rings; False after `seconds`."""
+    def wait_until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
+        """Wait for a condition, which is checked after each `wake`. Returns False after `seconds`."""
         deadline = None if seconds is None else time.monotonic() + seconds
-        while not true():
-            if self._moved():
+        while not condition():
+            if self._interrupted():
                 raise WorldMoved("a newer world arrived while the process group was at work")
-            left = _SLICE if deadline is None else min(_SLICE, deadline - time.monotonic())
+            left = _POLL_INTERVAL if deadline is None else min(_POLL_INTERVAL, deadline - time.monotonic())
             if left <= 0:
                 return False
             for descriptor, _ in self._poll.poll(max(1, round(left * 1000))):
-                if descriptor == self._bell:
+                if descriptor == self._eventfd:
                     with contextlib.suppress(BlockingIOError):
-                        os.eventfd_read(self._bell)
+                        os.eventfd_read(self._eventfd)
                 else:
                     raise LinkBroken(self._sides[descriptor], "closed by the peer or aborted")
         return True
 
     def close(self) -> None:
-        """Free the bell."""
+        """Close the file descriptor."""
         with self._lock:
             if not self._closed:
                 self._closed = True
-                os.close(self._bell)
+                os.close(self._eventfd)
+
+
+def create_nccl(device: torch.device, interrupted: Callable[[], bool]) -> GroupTransport:
+    """Create the NCCL transport."""
+    return GroupTransport(device, nccl_backend(device), interrupted)
+
+
+def check_nccl() -> None:
+    """Raise `UsageError` unless this machine can use NCCL."""
+    if not torch.cuda.is_available():
+        why = "this torch is built without CUDA" if torch.version.cuda is None else "torch finds no usable GPU"
+        raise UsageError(f"transport nccl needs CUDA, and {why}", hint="use --transport tcp")
+    if not (dist.is_available() and dist.is_nccl_available()):
+        raise UsageError("transport nccl: this build of torch has no NCCL", hint="use --transport tcp")
+
+
+def single_gpu(parameters: Sequence[torch.Tensor]) -> torch.device:
+    """Return the GPU that holds all parameters. Raises `UnsupportedInRingMode` if there is no such GPU."""
+    devices = sorted({str(parameter.device) for parameter in parameters})
+    if len(devices) != 1 or not devices[0].startswith("cuda"):
+        raise UnsupportedInRingMode(
+            f"transport nccl needs all parameters on one GPU, here they are on {', '.join(devices) or 'none'}",
+            hint="move the model to one GPU before ring.steps, or use --transport tcp: it takes any mixture of devices",
+        )
+    return torch.device(devices[0])

@@ -1,4 +1,4 @@
-"""Global means from sums and weights, with the same bits whoever measured what: one fold, in a fixed order."""
+"""Computes global means in a fixed order, so that they are bitwise identical for any assignment of micro-batches."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 Sums: TypeAlias = Mapping[str, tuple[float, float]]
-"""Name -> (sum, weight) of one micro-batch, in fp64."""
+"""The sum and the weight of each metric of one micro-batch, in fp64."""
 
 
-def fold(batches: Iterable[Sums]) -> dict[str, float]:
-    """Return the means over all micro-batches; sums are added one after another, in the order given."""
+def ordered_means(batches: Iterable[Sums]) -> dict[str, float]:
+    """Return the mean of each metric over all micro-batches, which are added in the given order."""
     return means(add(batches))
 
 
 def add(batches: Iterable[Sums]) -> dict[str, tuple[float, float]]:
-    """Return the sums over all micro-batches, with names sorted; a metric counts in those that have it."""
-    # not `sum`: since Python 3.12 it compensates, and the bits would depend on the version
+    """Return the totals of all metrics, sorted by name. A metric may be missing from some micro-batches."""
+    # The builtin `sum` compensates for rounding since Python 3.12, so its result depends on the version.
     sums: dict[str, tuple[float, float]] = {}
     for batch in batches:
         for name, (total, weight) in batch.items():
@@ -27,5 +27,5 @@ def add(batches: Iterable[Sums]) -> dict[str, tuple[float, float]]:
 
 
 def means(sums: Sums) -> dict[str, float]:
-    """Return the means that sums make; without any weight one is NaN."""
+    """Divide each sum by its weight. A metric without any weight is NaN."""
     return {name: total / weight if weight else math.nan for name, (total, weight) in sums.items()}

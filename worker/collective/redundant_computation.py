@@ -1,10 +1,9 @@
-"""Workers check each other: who computes whose slot once more, and what it means if they differ; pure.
+"""Detects silent data corruption by computing some slots on two workers. All functions are pure.
 
-In the first steps of a run, and after somebody has joined, then at growing distances, and in one step of `EVERY`, each
-worker computes one slot of another worker too. Both tell what they had (`Try`) in the control piece of that very step,
-so nothing is committed before it was compared.
-If two differ, the step is not committed: all workers compute the slot in question until each has `TRIES` of it, and
-`weigh` tells from those whose fault it is.
+A step is audited at the start of a run and after a worker has joined, then at growing intervals, and also once in
+`INTERVAL` steps. In an audited step, each worker also computes one slot of another worker. Both report an `Attempt` in
+the control message of that step, so the comparison precedes the commit. If the attempts differ, the step is not
+committed. All workers then compute the contested slot `ATTEMPTS` times, and `evaluate` finds the cause.
 """
 
 from __future__ import annotations
@@ -19,27 +18,34 @@ import xxhash
 from reknit.events import Range
 from reknit.runtime.large_buffers import Buffer
 
-from .pieces import Shape
+from .flat_layout import Shape
 
-FIRST = 2
-"""All of a run's first so many steps are audited, and a newcomer's."""
-EVERY = 150
-"""Steps from one audit to the next: a worker with one slot a step spends 1 in 150 of its time on it."""
-TRIES = 3
-"""How often each worker computes a slot that is contested: by chance alone two tries may be equal."""
+INITIAL_STEPS = 2
+"""The number of consecutive steps that are audited at the start of a run and after a worker has joined."""
+INTERVAL = 150
+"""The steps between regular audits. A worker with one slot per step spends 1/150 of its time on them."""
+ATTEMPTS = 3
+"""How often each worker computes a contested slot. Two attempts of a random computation can be equal by chance."""
 
 ORDER = -2
-"""In place of a slot: the order of an epoch's samples is compared, which a sampler of the script's has drawn."""
+"""A pseudo slot whose attempts compare the order of an epoch's samples, as drawn by a custom sampler."""
 
 Cause = Literal["", "contested", "chance", "data", "machine", "unknown", "left out"]
-"""contested: not known yet; left out: a script has caught an error, and gone on without a slot that others compute;
-chance: the slot is not reproducible, wherever it is computed; data: samples differ;
-machine: from equal samples another gradient; unknown: likewise, and nothing tells whose is right."""
+"""The outcome of an audit.
+
+* "": All attempts agree.
+* "contested": The attempts differ, and more are needed to find the cause.
+* "left out": A script has caught an error and skipped a slot that other workers can compute.
+* "chance": The slot is not deterministic on any worker.
+* "data": The workers have different samples.
+* "machine": Some workers compute a different gradient from the same samples.
+* "unknown": The gradients differ, and it is impossible to tell which one is correct.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Check:
-    """One slot that is computed by its owner and by another worker (by the owner itself if there is no other)."""
+    """A slot that both its owner and a checker compute. A worker that owns all slots checks itself."""
 
     slot: int
     owner: str
@@ -47,36 +53,36 @@ class Check:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Try:
-    """What one worker had when it computed a slot once."""
+class Attempt:
+    """The digests from one computation of a slot. The field names are part of the wire format."""
 
-    slot: int  # which
-    worker: str  # who
-    batch: int  # digest of the micro-batch as it was fetched; 0: it cannot be digested
-    gradient: int  # digest of the gradient
-    left_out: bool = False  # nothing came of it, since the script has caught an error: is it the others' too?
-    new: bool = False  # its state came from a peer, and no slot of it was compared since
+    slot: int
+    worker: str
+    batch: int  # The digest of the micro-batch as it was fetched, or 0 if it has none.
+    gradient: int  # The digest of the gradient.
+    left_out: bool = False  # The script has caught an error and produced no gradient.
+    new: bool = False  # The worker has received its state, and none of its slots was compared since.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """What an audit found."""
+    """The outcome of an audit. The field names are part of the wire format."""
 
-    cause: Cause = ""  # empty: all agree
-    slot: int = -1  # the slot in question, -1 for none
-    wrong: tuple[str, ...] = ()  # workers whose slots must not be used
-    right: str = ""  # who speaks for the others: one that is right, if that is known
-    in_batch: bool = False  # what differs is in the micro-batch already, before the script has touched it
-    checked: int = 0  # slots that more than one worker has computed, and that were equal
+    cause: Cause = ""
+    slot: int = -1  # The contested slot, or -1.
+    wrong: tuple[str, ...] = ()  # The workers whose slots must not be used.
+    right: str = ""  # A correct worker, if one is known. It reports the verdict.
+    in_batch: bool = False  # The micro-batches already differ before the script receives them.
+    checked: int = 0  # The number of slots on which several workers agree.
 
     @property
     def commits(self) -> bool:
-        """True if the step may be committed."""
+        """Whether the step may be committed."""
         return self.cause in ("", "chance")
 
 
 AGREED = Verdict()
-"""Of a step in which nothing was compared."""
+"""The verdict of a step in which nothing was compared."""
 
 
 def gradient_digest(shape: Shape, buffer: Buffer) -> int:
@@ -87,24 +93,20 @@ def gradient_digest(shape: Shape, buffer: Buffer) -> int:
     return hasher.intdigest() or 1
 
 
-def due(step: int, began: int = 0) -> bool:
-    """True if slots of this step are computed twice.
+def due(step: int, start_step: int = 0) -> bool:
+    """Return whether a step is audited. `start_step` is the first step of the worker that has joined last.
 
-    After the first steps at growing distances: what a script keeps for itself begins to differ with time.
-
-    Args:
-        step: the step.
-        began: first step of the run, or of the worker that has come last.
+    The intervals double after the initial steps, because untracked state in a script diverges gradually.
     """
-    since_begin = step - began
-    return 0 <= since_begin < FIRST or (since_begin > 0 and since_begin.bit_count() == 1) or step % EVERY == 0
+    elapsed = step - start_step
+    return 0 <= elapsed < INITIAL_STEPS or (elapsed > 0 and elapsed.bit_count() == 1) or step % INTERVAL == 0
 
 
-def checks(step: int, owners: Sequence[Range], used: int, began: int = 0) -> tuple[Check, ...]:
-    """Return who checks whom in a step, of which so many slots are used: each worker one slot of another, in turn."""
-    if not due(step, began):
+def checks(step: int, owners: Sequence[Range], used: int, start_step: int = 0) -> tuple[Check, ...]:
+    """Assign one slot of another worker to each worker, in rotation. The first `used` slots contain samples."""
+    if not due(step, start_step):
         return ()
-    turn = step % EVERY + step // EVERY
+    turn = step % INTERVAL + step // INTERVAL
     busy = [(r.worker, r.first, min(r.end, used)) for r in owners if r.first < min(r.end, used)]
     distance = 1 + turn % (len(busy) - 1) if len(busy) > 1 else 0
     found = []
@@ -114,103 +116,109 @@ def checks(step: int, owners: Sequence[Range], used: int, began: int = 0) -> tup
     return tuple(found)
 
 
-def weigh(tries: Iterable[Try], jury: Sequence[str]) -> Verdict:
-    """Decide from what was computed; `jury`: who computes, in ring order; in doubt the first one's data count."""
-    by_slot: dict[int, list[Try]] = collections.defaultdict(list)
-    for one in tries:
-        by_slot[one.slot].append(one)
+def evaluate(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
+    """Compare the attempts. `voters` are the workers with slots, in ring order. The first one's data breaks a tie."""
+    by_slot: dict[int, list[Attempt]] = collections.defaultdict(list)
+    for attempt in attempts:
+        by_slot[attempt.slot].append(attempt)
     if not by_slot:
         return AGREED
     drawn = by_slot.pop(ORDER, [])
-    orders = {one.worker: one.batch for one in drawn}
+    orders = {attempt.worker: attempt.batch for attempt in drawn}
     if len(set(orders.values())) > 1:
-        told = [worker for worker in jury if worker in orders]
-        return _blame(
-            "data", ORDER, orders, _most(orders, told, drawn) or orders[_elder(drawn, told)], told, in_batch=True
+        reported = [worker for worker in voters if worker in orders]
+        return _outvote(
+            "data",
+            ORDER,
+            orders,
+            _majority(orders, reported, drawn) or orders[_first_established(drawn, reported)],
+            reported,
+            in_batch=True,
         )
-    contested = [slot for slot, had in sorted(by_slot.items()) if _is_contested(had, jury)]
+    contested = [slot for slot, group in sorted(by_slot.items()) if _is_contested(group, voters)]
     if not contested:
-        return Verdict(checked=sum(len({t.worker for t in had}) > 1 for had in by_slot.values()))
-    # the one that all have computed by now, if there is one
+        return Verdict(checked=sum(len({t.worker for t in group}) > 1 for group in by_slot.values()))
+    # Prefer a slot for which all voters have made enough attempts.
     counts = {slot: collections.Counter(t.worker for t in by_slot[slot]) for slot in contested}
-    heard = [slot for slot in contested if all(counts[slot][worker] >= TRIES for worker in jury)]
-    if not heard:
+    complete = [slot for slot in contested if all(counts[slot][worker] >= ATTEMPTS for worker in voters)]
+    if not complete:
         return Verdict("contested", contested[0])
-    return _judge(heard[0], by_slot[heard[0]], jury)
+    return _judge(complete[0], by_slot[complete[0]], voters)
 
 
-def _is_contested(tries: Sequence[Try], jury: Sequence[str]) -> bool:
-    if any(t.left_out for t in tries) and not {t.worker for t in tries} >= set(jury):
+def _is_contested(attempts: Sequence[Attempt], voters: Sequence[str]) -> bool:
+    if any(t.left_out for t in attempts) and not {t.worker for t in attempts} >= set(voters):
         return True
-    return len({(t.batch, t.gradient) for t in tries}) > 1
+    return len({(t.batch, t.gradient) for t in attempts}) > 1
 
 
-def _judge(slot: int, tries: Sequence[Try], jury: Sequence[str]) -> Verdict:
-    failed = {t.worker for t in tries if t.left_out}
-    if failed and not failed >= set(jury):
-        wrong = tuple(worker for worker in jury if worker in failed)
-        return Verdict("left out", slot, wrong, next(worker for worker in jury if worker not in failed))
-    batches = _each(tries, lambda t: t.batch)
-    if any(len(had) > 1 for had in batches.values()):
-        return Verdict("chance", slot, right=jury[0], in_batch=True)
-    said = {worker: next(iter(had)) for worker, had in batches.items()}
-    if len(set(said.values())) > 1:
-        # one set of data is as good as another, but there must be one: most have it, else the first that trained by it
-        right = _most(said, jury, tries) or said[_elder(tries, jury)]
-        return _blame("data", slot, said, right, jury, in_batch=True)
-    return _judge_gradients(slot, tries, jury)
+def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
+    failed = {t.worker for t in attempts if t.left_out}
+    if failed and not failed >= set(voters):
+        wrong = tuple(worker for worker in voters if worker in failed)
+        return Verdict("left out", slot, wrong, next(worker for worker in voters if worker not in failed))
+    batches = _by_worker(attempts, lambda t: t.batch)
+    if any(len(group) > 1 for group in batches.values()):
+        return Verdict("chance", slot, right=voters[0], in_batch=True)
+    digests = {worker: next(iter(group)) for worker, group in batches.items()}
+    if len(set(digests.values())) > 1:
+        # Any dataset is acceptable, but all workers must use the same one.
+        right = _majority(digests, voters, attempts) or digests[_first_established(attempts, voters)]
+        return _outvote("data", slot, digests, right, voters, in_batch=True)
+    return _judge_gradients(slot, attempts, voters)
 
 
-def _elder(tries: Iterable[Try], jury: Sequence[str]) -> str:
-    """The first that has not come later: the run has trained by what it has."""
-    new = {t.worker for t in tries if t.new}
-    return next((worker for worker in jury if worker not in new), jury[0])
+def _first_established(attempts: Iterable[Attempt], voters: Sequence[str]) -> str:
+    """Return the first voter that has not joined recently. The run has trained on that worker's data."""
+    new = {t.worker for t in attempts if t.new}
+    return next((worker for worker in voters if worker not in new), voters[0])
 
 
-def _judge_gradients(slot: int, tries: Sequence[Try], jury: Sequence[str]) -> Verdict:
-    """All had the same micro-batch; who has another gradient each time says nothing of what is right.
+def _judge_gradients(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
+    """Find the faulty workers, given that all had the same micro-batch.
 
-    Of two that differ, who has come later and never agreed with anybody is wrong: the run is what the other one has.
+    A worker whose gradient varies between attempts has no vote. Without a majority, a joining worker that has never
+    agreed with another worker is considered faulty.
     """
-    gradients = _each(tries, lambda t: t.gradient)
-    steady = {worker: next(iter(had)) for worker, had in gradients.items() if len(had) == 1}
-    right = _most(steady, jury, tries)
+    gradients = _by_worker(attempts, lambda t: t.gradient)
+    stable = {worker: next(iter(group)) for worker, group in gradients.items() if len(group) == 1}
+    right = _majority(stable, voters, attempts)
     if right:
-        return _blame("machine", slot, {w: steady.get(w, 0) for w in gradients}, right, jury)
-    if len(steady) < len(gradients):
-        return Verdict("chance", slot, right=jury[0])
-    new = {t.worker for t in tries if t.new}
-    return _put_out(slot, new, jury) if 0 < len(new) < len(gradients) else Verdict("unknown", slot, tuple(jury))
+        return _outvote("machine", slot, {w: stable.get(w, 0) for w in gradients}, right, voters)
+    if len(stable) < len(gradients):
+        return Verdict("chance", slot, right=voters[0])
+    new = {t.worker for t in attempts if t.new}
+    return _evict(slot, new, voters) if 0 < len(new) < len(gradients) else Verdict("unknown", slot, tuple(voters))
 
 
-def _put_out(slot: int, wrong: Collection[str], jury: Sequence[str]) -> Verdict:
-    right = next(worker for worker in jury if worker not in wrong)
-    return Verdict("machine", slot, tuple(worker for worker in jury if worker in wrong), right)
+def _evict(slot: int, wrong: Collection[str], voters: Sequence[str]) -> Verdict:
+    right = next(worker for worker in voters if worker not in wrong)
+    return Verdict("machine", slot, tuple(worker for worker in voters if worker in wrong), right)
 
 
-def _each(tries: Sequence[Try], what: Callable[[Try], int]) -> dict[str, set[int]]:
+def _by_worker(attempts: Sequence[Attempt], what: Callable[[Attempt], int]) -> dict[str, set[int]]:
     found: dict[str, set[int]] = collections.defaultdict(set)
-    for one in tries:
-        found[one.worker].add(what(one))
+    for attempt in attempts:
+        found[attempt.worker].add(what(attempt))
     return found
 
 
-def _most(said: dict[str, int], jury: Collection[str], tries: Iterable[Try]) -> int:
-    """Return the digest that more than half of the jury have, or 0 if there is none.
+def _majority(digests: dict[str, int], voters: Collection[str], attempts: Iterable[Attempt]) -> int:
+    """Return the digest that more than half of the voters have, or 0 if there is none.
 
     Joining workers alone cannot outvote the workers that have trained so far, because they may all lack the same
     untracked state.
     """
-    most, count = max(collections.Counter(said.values()).items(), key=lambda item: item[1], default=(0, 0))
-    established = {said[t.worker] for t in tries if not t.new and t.worker in said}
-    return most if 2 * count > len(jury) and (most in established or not established) else 0
+    most, count = max(collections.Counter(digests.values()).items(), key=lambda item: item[1], default=(0, 0))
+    established = {digests[t.worker] for t in attempts if not t.new and t.worker in digests}
+    return most if 2 * count > len(voters) and (most in established or not established) else 0
 
 
-def _blame(
-    cause: Cause, slot: int, said: dict[str, int], right: int, jury: Sequence[str], *, in_batch: bool = False
+def _outvote(
+    cause: Cause, slot: int, digests: dict[str, int], right: int, voters: Sequence[str], *, in_batch: bool = False
 ) -> Verdict:
-    wrong = tuple(worker for worker in jury if said[worker] != right)
-    return Verdict(cause, slot, wrong, next(w for w in jury if said[w] == right), in_batch)
+    wrong = tuple(worker for worker in voters if digests[worker] != right)
+    return Verdict(cause, slot, wrong, next(w for w in voters if digests[w] == right), in_batch)
 
 
 HINT = "run it with a third worker, which tells whose fault it is; the run goes back to its last checkpoint"
@@ -221,13 +229,14 @@ _GRADIENT_HINT = (
 )
 
 
-def words(
+def describe(
     verdict: Verdict, step: int, samples: Sequence[int], generators: Sequence[str] = (), *, compared: int = -1
 ) -> str:
-    """Say what an audit found.
+    """Describe the outcome of an audit for the user.
 
-    `generators`: random generators that the script keeps for itself, in words; `compared`: the newest step before it of
-    which slots were compared, -1 for none.
+    Args:
+        generators: The names of the script's own random number generators.
+        compared: The latest earlier step in which slots were compared, or -1.
     """
     ids = ", ".join(map(str, samples[:_SHOWN])) + (", …" if len(samples) > _SHOWN else "")
     slot = f"slot {verdict.slot} of step {step} (samples {ids})"
@@ -242,13 +251,13 @@ def words(
         return (
             f"the data or labels of {wrong} differ from those of {verdict.right}: {slot} holds other content there. "
             "Check for different files or file order, an unseeded split (see --seed), and values from hash() or a set."
-            + _committed(verdict, step, compared)
+            + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == "machine":
         return (
             f"{wrong} computes another gradient than {verdict.right} from the same weights and micro-batch: {slot}. "
             + _GRADIENT_HINT
-            + _committed(verdict, step, compared)
+            + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == "left out":
         return f"{wrong} leaves out a micro-batch that {verdict.right} computes, {slot}: its script has caught an error"
@@ -266,8 +275,8 @@ def words(
     )
 
 
-def _committed(verdict: Verdict, step: int, compared: int) -> str:
-    """What may have been wrong before it was found."""
+def _unverified_steps(verdict: Verdict, step: int, compared: int) -> str:
+    """Name the committed steps that may already have been wrong."""
     if step - compared < 2:
         return ""
     return f". What {', '.join(verdict.wrong)} computed in steps {compared + 1} to {step - 1} was compared by nobody"

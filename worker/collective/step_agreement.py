@@ -1,7 +1,8 @@
-"""What a step agrees on besides its gradient: its last piece, merged along the ring, made final by the last active.
+"""The control message, with which the workers of a ring agree on everything about a step other than its gradient.
 
-Each active adds its wishes (`merge`, commutative); the last one settles them (`settle`, pure), and what it settles
-travels to everybody with the result. So these agreements need no service and no extra message.
+Each worker from the first to the last owner adds its requests (`merge`). The owner of the last slot turns them into a
+decision (`settle`), which travels to all workers with the result. An agreement thus needs no service and no additional
+message. All functions are pure. The names of the fields, and of the two message classes, are part of the wire format.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from reknit.sampling.stream_position import LaneNote
 
 from . import redundant_computation as audit
 from .means import Sums, add, means
-from .redundant_computation import AGREED, Try, Verdict
+from .redundant_computation import AGREED, Attempt, Verdict
 
 NEVER = 1 << 62
-"""A step that no script has begun with."""
+"""A step number that is greater than any real one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """A plan of the shards service: who computes which slots; ordered by (generation, version)."""
+    """A slot assignment from the shards service. Plans are ordered by generation and version."""
 
     generation: int
     version: int
@@ -36,74 +37,92 @@ class Plan:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SlotNote:
-    """What a computed slot has to say besides its gradient."""
+    """The outputs of a computed slot other than its gradient."""
 
-    slot: int  # number of the slot
-    # name -> (sum, weight); the global mean is the sum of sums over the sum of weights, in slot order.
+    slot: int
+    # The global mean is the total of the sums divided by the total of the weights, both in slot order.
     metrics: Sums = dataclasses.field(default_factory=dict)
-    nonfinite: tuple[int, ...] = ()  # sample ids of the slot if its gradient or loss holds NaN or Inf, else empty
-    lane: LaneNote | None = None  # of a stream, if there is something to say
-    goes_on: bool = False  # the optimizer's step takes another round of slots after this one
+    nonfinite: tuple[int, ...] = ()  # The slot's sample IDs if its gradient or loss is not finite.
+    lane: LaneNote | None = None  # The progress of the slot's stream partition, if it needs reporting.
+    goes_on: bool = False  # The optimizer step accumulates another round of slots after this one.
 
 
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What actives ask for, and tell, while a step is reduced."""
+    """The requests and observations that the control message collects from the workers."""
 
-    plan: Plan | None = None  # newest plan heard
-    leaving: frozenset[str] = frozenset()  # workers that want no slots from the next step on
-    checkpoint: str = ""  # id of a checkpoint to take after this step, "" for none
-    ledger: int = -1  # last step whose ledger record is known to be stored, -1 for none
-    chain: int = 0  # result chain of the step before, as the first active has it; everybody compares it with its own
-    # digest of the parameters that the step was computed with, as the first active has it; 0: not told.
+    plan: Plan | None = None  # The latest plan that a worker has received.
+    leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
+    checkpoint: str = ""  # The ID of a checkpoint to take after this step.
+    ledger: int = -1  # The latest step whose ledger record is known to be stored.
+    chain: int = 0  # The first owner's rolling hash before this step. Each worker compares it with its own.
+    # The first owner's digest of the weights, or 0.
     weights: int = 0
-    notes: tuple[SlotNote, ...] = ()  # of computed slots, in slot order
-    switch: int = 0  # generation of the newest planned world heard, 0 for none
-    fed: bool = False  # somebody outside the ring learns from here
-    stopping: bool = False  # the job was asked to stop
-    # digest of the optimizers' tensors likewise, in a step before which a checkpoint was taken; 0: not told.
+    notes: tuple[SlotNote, ...] = ()  # In slot order.
+    switch: int = 0  # The generation of a graceful change that all of these workers have received, or 0.
+    fed: bool = False  # A worker outside the ring is syncing from one of these workers.
+    stopping: bool = False  # The job was asked to stop.
+    # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this step, or 0.
     state: int = 0
-    sent: int = 0  # digest of the partial sums as the worker before sent them; it is the receiver's to compare
-    unsaved: bool = False  # one of those that leave waits for a last checkpoint, should nobody stay
-    tries: tuple[Try, ...] = ()  # what came of slots that several workers compute, to compare (`audit`)
-    away: frozenset[str] = frozenset()  # workers whose scripts have left the loop: there is nothing in their slots
-    # of those that left it unasked, the first step that the oldest one's script has gone through.
+    sent: int = 0  # The digest of the partial sums that the previous worker has sent.
+    unsaved: bool = False  # A leaving worker waits for a last checkpoint, in case no worker remains.
+    tries: tuple[Attempt, ...] = ()  # The results of the redundant computation.
+    away: frozenset[str] = frozenset()  # The workers whose scripts have left the loop. Their slots are empty.
+    # The earliest step at which one of the scripts that have left on their own had entered the loop.
     left_since: int = NEVER
-    runs_since: int = NEVER  # the same of those that are in the loop
-    unwritten: bool = False  # one of them waits until a checkpoint is on disk, should too few nodes stay to go on
+    runs_since: int = NEVER  # The same for the scripts that are still in the loop.
+    unwritten: bool = False  # A leaving worker waits until a checkpoint is on disk, in case too few nodes remain.
     offline: bool = False  # A worker cannot reach the broker, so the checkpoint service cannot commit checkpoints.
     offline_checkpoint: str = ""  # Replaces `checkpoint` if `offline` is set.
 
 
 class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What holds for everybody from the next step on."""
+    """The decision of a step, which is binding for all workers."""
 
-    owners: tuple[Range, ...]  # slots of the next step, contiguous in ring order; empty only with `stop`
-    leaving: frozenset[str] = frozenset()  # workers whose wish to leave is granted: they have no slots any more
-    checkpoint: str = ""  # take this checkpoint of the state after this step
-    ledger: int = -1  # ledger records up to this step may be forgotten
-    stop: bool = False  # everybody leaves after this step
-    # chain, weights, state: as in the wishes.
+    owners: tuple[Range, ...]  # The assignment of the next step, in ring order. It is empty if the run ends.
+    leaving: frozenset[str] = frozenset()  # The workers whose request to leave is granted. They have no slots.
+    checkpoint: str = ""  # The checkpoint to take of the state after this step.
+    ledger: int = -1  # The ledger records up to this step are stored.
+    stop: bool = False  # All workers leave after this step.
+    # `chain`, `weights` and `state` are copied from the requests.
     chain: int = 0
     weights: int = 0
-    switch: int = 0  # the ring is left for that of this generation after this step; 0: it goes on
-    metrics: Mapping[str, float] = {}  # global means of what the slots' notes tell
-    # (slot, sample ids) of slots whose gradient or loss was not finite.
+    switch: int = 0  # The generation that the workers switch to after this step, or 0.
+    metrics: Mapping[str, float] = {}  # The global means of the slots' metrics.
+    # The index and the sample IDs of each slot whose gradient or loss is not finite.
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
-    after: int = 0  # result chain after this step, as the last active has it: who got another result was sent it wrong
+    after: int = 0  # The last owner's rolling hash after this step. It detects a result that was corrupted in transit.
     state: int = 0
-    # what came of slots that several workers computed. If it does not commit, nothing else here counts.
+    # If this verdict does not commit, all other fields must be ignored.
     audit: Verdict = AGREED
-    # as in the wishes; if there are any, nothing is committed: `owners` are those of the same step.
+    # See `StepRequests`. If this is not empty, the step is not committed, and `owners` applies to its repetition.
     away: frozenset[str] = frozenset()
-    over: bool = False  # the run ends with the state before this step
-    lanes: tuple[tuple[int, LaneNote], ...] = ()  # (slot, what it has to say of its lane)
-    weights_of_metrics: tuple[float, ...] = ()  # what the means in `metrics` are means over, in their order
-    goes_on: bool = False  # no optimizer steps after this step: its gradient is added to that of the next
+    over: bool = False  # The run ends with the state before this step.
+    lanes: tuple[tuple[int, LaneNote], ...] = ()  # Each slot's note on its stream partition.
+    weights_of_metrics: tuple[float, ...] = ()  # The total weight of each metric, in the order of `metrics`.
+    goes_on: bool = False  # The optimizer does not step yet. This gradient is added to the next one.
     offline: bool = False  # A worker could not reach the broker in this step.
+
+    @property
+    def commits(self) -> bool:
+        """Whether the step is committed. If it is not, the step is repeated or the run ends."""
+        return self.audit.commits and not self.away
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Committed:
+    """The metadata of a committed step."""
+
+    step: int
+    generation: int
+    owners: tuple[Range, ...]  # The assignment that the step was computed with.
+    settled: Settled
+    chain: int  # The rolling hash after this step.
+    computed_again: int  # The number of slots that changed owners in a recovery.
+    dead: int = 0  # The number of members of that generation that the ring bypassed.
 
 
 def merge(a: StepRequests, b: StepRequests) -> StepRequests:
-    """Join two sets of wishes with equal chains and weights, of different slots; the order does not matter."""
+    """Combine the requests of workers with different slots and equal digests. The order does not matter."""
     candidates = [p for p in (a.plan, b.plan) if p is not None]
     newest = max(candidates, key=lambda p: (p.generation, p.version), default=None)
     return StepRequests(
@@ -115,7 +134,7 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         weights=a.weights,
         state=a.state,
         notes=tuple(sorted((*a.notes, *b.notes), key=lambda note: note.slot)),
-        switch=min(a.switch, b.switch),  # only a world that all actives have heard of
+        switch=min(a.switch, b.switch),  # All active workers must have received the generation.
         fed=a.fed or b.fed,
         stopping=a.stopping or b.stopping,
         unsaved=a.unsaved or b.unsaved,
@@ -130,77 +149,76 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
 
 
 def settle(
-    wishes: StepRequests,
+    requests: StepRequests,
     owners: Sequence[Range],
     slots: int,
     *,
     generation: int,
     ring: Sequence[str],
     current: Collection[str],
-    used: int | None = None,  # slots of the step that hold samples; all by default
-    short: Callable[[Collection[str]], bool] = lambda _staying: False,
+    used: int | None = None,  # The number of slots that contain samples. By default all slots do.
+    too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> Settled:
-    """Decide the next step's owners and what else was asked.
+    """Decide the owners of the next step, and grant or defer the other requests.
 
-    A plan counts only if it is of this generation, covers all slots and names live, current members in ring order;
-    else the owners stay. Leaving workers lose their slots to the others. If all leave, the run stops after this step;
-    but unless the job is to stop, the last who have the state do not leave before those who learn, in the ring or
-    beside it, have it too, nor, for as long as they say so, before a last checkpoint is asked for. Where the others are
-    too few to go on, whoever leaves stays until a checkpoint is on disk: they may be told to leave as well, or killed.
+    A plan replaces the owners only if it `is_applicable`. The slots of leaving workers go to the remaining workers. If
+    all workers leave, the run stops after this step. Unless the job was asked to stop, leaving is deferred in three
+    cases: a syncing worker still needs the state, the last checkpoint has not been requested yet, or too few workers
+    would remain and the checkpoint is not on disk yet.
 
     Args:
-        current: members that had the state at the roll call. (A plan may name others: the shards service has heard that
-            they caught up.)
-        short: says of those of the ring that stay whether they are too few to go on.
+        current: The members that were up to date in the handshake. A plan may name others that have caught up.
+        too_few: Returns whether these remaining members are too few to continue.
     """
     ranges = tuple(owners)
-    if wishes.plan is not None and fits(wishes.plan, slots, generation, ring, ring):
-        ranges = wishes.plan.ranges
+    if requests.plan is not None and is_applicable(requests.plan, slots, generation, ring, ring):
+        ranges = requests.plan.ranges
     busy = [r.worker for r in ranges if r.end > r.first]
-    staying = [w for w in busy if w not in wishes.leaving]
-    if not staying and not wishes.stopping:  # a run that stops needs nobody to go on
-        staying = [w for w in ring if w in current and w not in wishes.leaving]
-    learns = wishes.fed or any(w not in current and w not in wishes.leaving for w in ring)
-    checkpoint = wishes.offline_checkpoint if wishes.offline else wishes.checkpoint
+    staying = [w for w in busy if w not in requests.leaving]
+    if not staying and not requests.stopping:  # A stopping run needs no successors.
+        staying = [w for w in ring if w in current and w not in requests.leaving]
+    syncing = requests.fed or any(w not in current and w not in requests.leaving for w in ring)
+    checkpoint = requests.offline_checkpoint if requests.offline else requests.checkpoint
     # Without the broker no request can arrive. The workers save the last step on their own when they stop.
-    waits = wishes.unsaved and not checkpoint and not wishes.offline
-    ended = sum(note.lane is not None and note.lane.ended for note in wishes.notes) == slots  # an epoch of a stream
-    goes_on = not ended and any(note.goes_on for note in wishes.notes)
-    stop = not staying and not goes_on and (wishes.stopping or not (learns or waits))
+    waits = requests.unsaved and not checkpoint and not requests.offline
+    # A stream's epoch has ended.
+    ended = sum(note.lane is not None and note.lane.ended for note in requests.notes) == slots
+    goes_on = not ended and any(note.goes_on for note in requests.notes)
+    stop = not staying and not goes_on and (requests.stopping or not (syncing or waits))
     if stop:
         ranges = ()
     elif not staying or (
-        wishes.unwritten and not wishes.stopping and short([w for w in ring if w not in wishes.leaving])
+        requests.unwritten and not requests.stopping and too_few([w for w in ring if w not in requests.leaving])
     ):
-        wishes = msgspec.structs.replace(wishes, leaving=frozenset())
+        requests = msgspec.structs.replace(requests, leaving=frozenset())
     elif len(staying) < len(busy) or not set(staying) <= set(busy):
         ranges = micro_batch_assignment.split(slots, staying)
-    metrics = add(note.metrics for note in wishes.notes)
+    metrics = add(note.metrics for note in requests.notes)
     return Settled(
         owners=tuple(r for r in ranges if r.end > r.first),
-        leaving=wishes.leaving,
-        # the last checkpoint of a run that stops is that of its last step
-        checkpoint=checkpoint if stop or not (wishes.stopping or goes_on) else "",
-        ledger=wishes.ledger,
+        leaving=requests.leaving,
+        # The last checkpoint of a stopping run must contain its last step.
+        checkpoint=checkpoint if stop or not (requests.stopping or goes_on) else "",
+        ledger=requests.ledger,
         stop=stop,
-        chain=wishes.chain,
-        weights=wishes.weights,
-        state=wishes.state,
-        switch=wishes.switch if wishes.switch > generation and not stop else 0,
+        chain=requests.chain,
+        weights=requests.weights,
+        state=requests.state,
+        switch=requests.switch if requests.switch > generation and not stop else 0,
         metrics=means(metrics),
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),
         goes_on=goes_on,
-        offline=wishes.offline,
-        nonfinite=tuple((note.slot, note.nonfinite) for note in wishes.notes if note.nonfinite),
-        lanes=tuple((note.slot, note.lane) for note in wishes.notes if note.lane is not None),
-        audit=audit.weigh(
-            wishes.tries, [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)]
+        offline=requests.offline,
+        nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
+        lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
+        audit=audit.evaluate(
+            requests.tries, [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)]
         ),
     )
 
 
-def fits(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]) -> bool:
-    """True if the plan may be used on this ring: its generation, all slots, current members, in ring order."""
+def is_applicable(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]) -> bool:
+    """Return whether a plan is for this generation, covers all slots, and names `current` members in ring order."""
     order = {worker: place for place, worker in enumerate(ring)}
     busy = [r.worker for r in plan.ranges if r.end > r.first]
     return (
@@ -212,19 +230,19 @@ def fits(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: 
     )
 
 
-# ------------------------------------------------------------------------------------------------------------- bytes
+# ----------------------------------------------------------------------------------------------------- Serialization
 
 _HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (StepRequests, Settled)}
-"""A control piece is the pair of its kind and itself: the bytes before the latter."""
+"""The prefix of each kind of control message, which is encoded as the pair of its kind and its content."""
 
 
 def encode(control: StepRequests | Settled) -> bytes:
-    """Bytes of the control piece."""
+    """Serialize a control message."""
     return _HEADS[type(control)] + msgpack_codec.encode(control)
 
 
 def decode(data: bytes) -> StepRequests | Settled:
-    """Decode a control piece. Raises WireError: the bytes are not a control piece."""
+    """Deserialize a control message. Raises `WireError` if the data is invalid."""
     for kind, head in _HEADS.items():
         if data.startswith(head):
             return msgpack_codec.decode(data[len(head) :], kind)
@@ -232,8 +250,9 @@ def decode(data: bytes) -> StepRequests | Settled:
 
 
 def relieved(worker: str, settled: Settled, owners: Sequence[Range]) -> bool:
-    """True if a worker may go: its wish is granted, and one who stays has computed the step of these `owners`.
+    """Return whether a worker may leave: its request was granted, and a remaining worker is among this step's `owners`.
 
-    That it has been given slots is not enough. Without slots it had no voice, and may be on its way out itself.
+    It is not enough that a remaining worker has slots in the next step. While that worker had no slots, it could not
+    add to the control message, so it may be about to leave too.
     """
     return worker in settled.leaving and any(one.worker not in settled.leaving for one in owners)

@@ -1,36 +1,120 @@
-"""What the engine asks of a transport: the sum of a step's flat gradients, and what the step agreed on.
+"""The transports that can perform the all-reduce, and their requirements.
 
-Links, roll call, mending, feeds and the control piece stay on the ring's TCP links whatever the transport is.
+To add a transport, implement `Transport`, add an entry to `TRANSPORTS`, and add its name to the ``transport`` setting.
+The handshake, the control message and state transfers always use the ring's own links.
+
+``python -m reknit.worker.collective.transport NAME`` exits with status 0 if that transport can work on this machine.
+Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and exits with status 2.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import json
+import sys
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from .reduction import Reduction
+import torch
+
+from reknit.runtime.errors import UsageError
+from reknit.runtime.large_buffers import Buffer
+
+from . import group_transport
+from .all_reduce import Reduction
+from .flat_layout import Shape
 from .step_agreement import Settled
 
 
 class Transport(Protocol):
-    """A way to add up. The engine thread alone calls it."""
+    """An implementation of the ordered all-reduce. Only the ring thread calls it."""
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
-        """Reduce one step; spares and learners take part without slots.
-
-        Returns:
-            What was settled, and the new result chain.
-        """
+        """Reduce one step, and return its agreement and the new rolling hash. Workers without slots also take part."""
 
     def close(self) -> None:
-        """Give up what is under way and free everything; idempotent."""
+        """Abort any operation in progress and release all resources. This method is idempotent."""
 
 
-class Tcp:
-    """The ring's own links: pieces folded in slot order on their way round. See docs/ring.md."""
+class TcpTransport:
+    """Reduces over the ring's own links."""
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
-        """See `Transport`."""
+        """Reduce one step, and return its agreement and the new rolling hash."""
         return work.run()
 
     def close(self) -> None:
-        """See `Transport`: the links are not ours."""
+        """Do nothing, because the ring thread owns the links."""
+
+
+@dataclasses.dataclass(frozen=True)
+class TransportSpec:
+    """Describes one transport. The two checks raise `UsageError`."""
+
+    # Receives the device, and a function that returns whether the membership has changed.
+    create: Callable[[torch.device, Callable[[], bool]], Transport]
+    check_machine: Callable[[], None] = lambda: None
+    # Receives the trained parameters, and returns the device that adds the gradients.
+    check_parameters: Callable[[Sequence[torch.Tensor]], torch.device] = lambda _parameters: torch.device("cpu")
+    supports_overlap: bool = False  # It can reduce the first chunks of a slot during the backward pass.
+    usage: str = ""  # Follows the name in the list of available transports.
+
+
+TRANSPORTS = {
+    "tcp": TransportSpec(lambda _device, _interrupted: TcpTransport(), supports_overlap=True),
+    "nccl": TransportSpec(
+        group_transport.create_nccl, group_transport.check_nccl, group_transport.single_gpu, usage=" on GPUs"
+    ),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class PinnedShape(Shape):
+    """A shape whose buffers are in pinned memory, which a GPU can access without a staging copy."""
+
+    def empty(self) -> Buffer:
+        """Allocate an uninitialized buffer. Buffers are pooled, so each one is pinned only once."""
+        buffer: Buffer = torch.empty(self.nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
+        return buffer
+
+
+class TransportChoice:
+    """The transport of a run, checked against this machine and the trained parameters."""
+
+    def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
+        tensors = list(parameters)
+        self._spec = available(name)
+        self._device = self._spec.check_parameters(tensors)
+        self._on_gpu = any(tensor.device.type == "cuda" for tensor in tensors)
+        self.supports_overlap = self._spec.supports_overlap
+
+    def buffer_shape(self, shape: Shape) -> Shape:
+        """Return the shape to allocate buffers with, which is pinned if any parameter is on a GPU."""
+        return PinnedShape(shape.sections, shape.schema) if self._on_gpu else shape
+
+    def create(self, interrupted: Callable[[], bool]) -> Transport:
+        """Create the transport. It must stop waiting for other workers once `interrupted` returns True."""
+        return self._spec.create(self._device, interrupted)
+
+
+def available(name: str) -> TransportSpec:
+    """Look up a transport. Raises `UsageError` if it does not exist or cannot work on this machine."""
+    if name not in TRANSPORTS:
+        choices = ", or ".join(known + spec.usage for known, spec in TRANSPORTS.items())
+        raise UsageError(f"there is no transport {name!r}", hint=f"use {choices}")
+    TRANSPORTS[name].check_machine()
+    return TRANSPORTS[name]
+
+
+def main() -> int:
+    """Check the transport that is named on the command line, and return the exit status."""
+    try:
+        available(sys.argv[1])
+    except UsageError as error:
+        print(json.dumps({"error": str(error), "hint": error.hint}))  # noqa: T201 - This is the command's output.
+        return UsageError.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -147,7 +147,7 @@ class BehindTheRing:
     """When the run is over there is no bus to wait on; workers of the lead's node can still wait for what it saves."""
 
     def __init__(self, session: Session) -> None:
-        context, world = session.context, session.running.shared.world if session.running else None
+        context, world = session.context, session.running.shared.state.world if session.running else None
         members = world.members if world is not None and not context.alone else ()
         self._lead = next((one.pid for one in members if (one.worker, one.node) == (session.lead, context.node)), 0)
         self._run = f"{context.job}/{context.run}"

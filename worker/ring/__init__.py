@@ -1,5 +1,6 @@
 """The ring mode protocol of one worker: membership changes, recovery, and the order of work in a step.
 
-``ring_thread`` connects the ring, runs the recovery handshake and reduces each step in a background thread. It shares
-its state with the main thread through ``thread_exchange``, and ``next_task`` selects the main thread's next task.
+``protocol`` is a state machine without I/O. It receives ``events``, and it returns ``tasks`` for the training thread
+and ``instructions`` for the ring thread. ``driver`` guards it with a lock and is the training thread's interface.
+``ring_thread`` performs the network operations. See docs/design/ring-protocol.md.
 """

@@ -1,11 +1,4 @@
-"""Flat buffers that are used again: what a slot, a step's result or a received result lies in.
-
-    buffer = pool.take() … pool.give(buffer)
-    pool.drop(result)     nothing needs the result any more: its buffer is free at once, or once no feed reads it
-    pool.sent(result)     a feed has sent it
-
-Guarded by the exchange's condition.
-"""
+"""Reuses the flat buffers that hold slots and results."""
 
 from __future__ import annotations
 
@@ -14,57 +7,57 @@ import threading
 import torch
 
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective.pieces import Shape
+from reknit.worker.collective.flat_layout import Shape
 
 from .tasks import Result
 
-_FEW = 2
-"""Buffers that are enough: the rest is given back to the system."""
+_RESERVE = 2
+"""The number of free buffers to keep while catch-up streams hold results."""
 
 
-class Pool:
-    """The free buffers of one session."""
+class BufferPool:
+    """The free buffers of one worker. They all have the size of the shape that was requested last."""
 
-    def __init__(self, shape: Shape, cv: threading.Condition) -> None:
+    def __init__(self, shape: Shape, lock: threading.Condition) -> None:
         self._shape = shape
-        self._cv = cv
+        self._lock = lock
         self._free: list[Buffer] = []
 
     def take(self, shape: Shape | None = None) -> Buffer:
-        """A flat buffer of this shape, or of that asked for last; content undefined."""
-        with self._cv:
+        """Return an uninitialized buffer of this shape, or of the shape that was requested last."""
+        with self._lock:
             if shape is not None and shape is not self._shape:
                 self._shape = shape
                 self._free = [buffer for buffer in self._free if buffer.nbytes == shape.nbytes]
             return self._free.pop() if self._free else self._shape.empty()
 
     def give(self, *buffers: Buffer) -> None:
-        """Give buffers back."""
-        with self._cv:
+        """Return buffers to the pool."""
+        with self._lock:
             self._free += (buffer for buffer in buffers if buffer.nbytes == self._shape.nbytes)
 
-    def stock(self) -> None:
-        """Get buffers ready for results that will be held, touched already: on any thread, the main one has no time."""
-        for _ in range(_FEW):
-            with self._cv:
-                if len(self._free) >= _FEW:
+    def preallocate(self) -> None:
+        """Fill up the reserve with buffers whose pages are mapped, so that the training thread has no page faults."""
+        for _ in range(_RESERVE):
+            with self._lock:
+                if len(self._free) >= _RESERVE:
                     return
             buffer = self._shape.empty()
-            torch.from_numpy(buffer).zero_()  # without the GIL
+            torch.from_numpy(buffer).zero_()  # This releases the GIL.
             self.give(buffer)
 
-    def drop(self, result: Result) -> None:
-        """Nothing here needs the result any more: its buffer is used again, unless it is still being sent."""
-        with self._cv:
+    def release(self, result: Result) -> None:
+        """Reuse the buffer of a result that the protocol no longer needs, unless it is still being sent."""
+        with self._lock:
             if result.sending:
-                result.forgotten = True
+                result.released = True
             else:
                 self.give(result.buffer)
 
     def sent(self, result: Result) -> None:
-        """A feed has sent this result: its buffer is used again, unless there are enough, if nothing needs it."""
-        with self._cv:
-            if result.forgotten and not result.sending:
-                result.forgotten = False
-                if len(self._free) < _FEW:
+        """Reuse the buffer of a result that a catch-up stream has sent, if it is unneeded and the reserve is low."""
+        with self._lock:
+            if result.released and not result.sending:
+                result.released = False
+                if len(self._free) < _RESERVE:
                     self.give(result.buffer)

@@ -1,16 +1,23 @@
-"""Where events, spans and ledger records of a worker go; in a world of one nowhere."""
+"""Sends a worker's events, ledger records and spans to the job."""
 
 from __future__ import annotations
 
+import queue
+import threading
+import time
 from collections.abc import Callable
 
-from reknit.events import Event, StepsCommitted
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import CheckpointFailed, CheckpointWritten, Event, StepsCommitted, WorkerCaughtUp, WorkerRegistered
+from reknit.runtime import telemetry
+from reknit.runtime.errors import ControlPlaneUnreachable
 
-from .step_timeline import StepTold
+from .step_timeline import StepTrace
 
 
-class Outlet:
-    """Keeps nothing: there is nobody to tell. See `bus_event_sink.BusOutlet` for the real one."""
+class EventSink:
+    """Discards everything. A script that runs without a launcher uses this sink."""
 
     @property
     def offline(self) -> bool:
@@ -18,19 +25,134 @@ class Outlet:
         return False
 
     def post(self, event: Event, *, trace: str = "") -> None:
-        """Publish durably, in order, now or when the broker is back."""
+        """Publish an event durably and in order, as soon as the broker is reachable. This does not block."""
 
-    def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - it counts as stored
-        """Publish a ledger record and call back (any thread) once it is on disk."""
+    def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
+        """Publish a ledger record, and call `stored` on any thread once the broker has stored it."""
         stored()
 
     def span(
         self, name: str, began: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
     ) -> None:
-        """Record a span between two monotonic seconds, as a part of a trace."""
+        """Record a span of a trace. The times are seconds on the monotonic clock."""
 
-    def step(self, told: StepTold) -> None:
-        """Record a step, in the trace that all workers have of it."""
+    def step(self, step_trace: StepTrace) -> None:
+        """Record this worker's spans of a sampled step."""
 
-    def saves(self, checkpoint: str, trace: str) -> None:
-        """A checkpoint was asked for: what is written of it is told in this trace (any thread)."""
+    def trace_checkpoint(self, checkpoint: str, trace: str) -> None:
+        """Set the trace in which the writes of a checkpoint are recorded. Any thread may call this."""
+
+
+_DEADLINE = 30.0
+
+
+class BusEventSink(EventSink):
+    """Publishes through the bus thread. A separate thread waits for the acknowledgments of ledger records.
+
+    Args:
+        join_start: The time at which the script asked to join, in nanoseconds since the epoch.
+    """
+
+    def __init__(self, bus: BusThread, context: WorkerContext, *, join_start: int) -> None:
+        self._bus, self._job, self._worker, self._run = bus, context.job, context.worker, context.run
+        self._join_trace = context.trace  # The trace of this worker's join, which ends with its first commit.
+        self._join_start, self._registered = join_start, False
+        self._checkpoint_trace = "", ""
+        self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = queue.SimpleQueue()
+        self._closed = False
+        self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
+        self._thread.start()
+
+    @property
+    def offline(self) -> bool:
+        """Whether the broker is unreachable."""
+        return not self._bus.connected
+
+    def post(self, event: Event, *, trace: str = "") -> None:
+        """Publish an event through the outbox. Events of a join or of a checkpoint are also added to its trace."""
+        match event:
+            case WorkerRegistered():
+                trace = self._start_join_trace()
+            case WorkerCaughtUp(seconds=seconds):
+                trace = self._join_trace
+                now = time.time_ns()
+                synced = now - int(seconds * 1e9)
+                telemetry.add(trace, "worker.learn", self._join_start, synced)
+                telemetry.add(trace, "worker.catch_up", synced, now, attributes={"step": event.step})
+            case CheckpointWritten() | CheckpointFailed():
+                trace = self._trace_write(event)
+        self._bus.post(self._job, event, trace=trace)
+
+    def trace_checkpoint(self, checkpoint: str, trace: str) -> None:
+        """Set the trace in which the writes of a checkpoint are recorded. Any thread may call this."""
+        self._checkpoint_trace = checkpoint, trace
+
+    def _trace_write(self, event: CheckpointWritten | CheckpointFailed) -> str:
+        checkpoint, trace = self._checkpoint_trace
+        if event.checkpoint != checkpoint:
+            return ""
+        now = time.time_ns()
+        if isinstance(event, CheckpointWritten):
+            began = now - int(event.seconds * 1e9)
+            telemetry.add(trace, "checkpoint.write", began, now, attributes={"file": event.file, "bytes": event.bytes})
+        else:
+            telemetry.add(trace, "checkpoint.write", now, now, error=event.reason)
+        return trace
+
+    def _start_join_trace(self) -> str:
+        """Return the trace of this worker's join. A worker that returns after an eviction starts a new trace."""
+        now = time.time_ns()
+        if self._registered:
+            root = telemetry.Root("worker.returned", attributes={"worker": self._worker})
+            root.send()
+            self._join_trace = root.trace
+        else:
+            telemetry.add(self._join_trace, "worker.prepare", self._join_start, now)
+        self._registered, self._join_start = True, now
+        return self._join_trace
+
+    def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
+        """Publish a ledger record, and call `stored` on the ledger thread once the broker has stored it."""
+        self._records.put((record, stored))
+
+    def span(
+        self, name: str, began: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
+    ) -> None:
+        """Record a finished span. This worker's first commit also ends the trace of its join."""
+        traces, offset = [trace], time.time() - time.monotonic()
+        if name == "ring.first_commit":
+            if not telemetry.same(self._join_trace, trace):
+                traces.append(self._join_trace)
+            self._join_trace = ""
+        for parent in traces:
+            begin, end = (int((seconds + offset) * 1e9) for seconds in (began, ended))
+            telemetry.add(parent, name, begin, end, error=error, attributes=attributes)
+
+    def step(self, step_trace: StepTrace) -> None:
+        """Record a sampled step. All workers derive the same trace ID from the step, so they need no coordination."""
+        attributes: dict[str, str | int | float | bool] = {"step": step_trace.step, "generation": step_trace.generation}
+        name = f"{self._run}/{step_trace.step}/{step_trace.generation}"
+        root = telemetry.Root("step", at=step_trace.began, attributes=attributes, named=name)
+        if step_trace.opens:
+            root.end()
+        for phase in step_trace.phases:
+            slot: dict[str, str | int | float | bool] = {"slot": phase.slot} if phase.slot >= 0 else {}
+            telemetry.add(root.trace, phase.name, phase.began, phase.ended, attributes=slot)
+
+    def close(self) -> None:
+        """Stop the ledger thread. Other workers publish the records that it has not stored."""
+        self._closed = True
+        self._records.put(None)
+        self._thread.join(2.0)
+
+    def _store(self) -> None:
+        while (item := self._records.get()) is not None:
+            record, stored = item
+            name = f"ledger/{record.run}/{record.first}-{record.last}/{record.generation}/{self._worker}"
+            while not self._closed:
+                try:
+                    self._bus.publish(self._job, record, id=name, deadline=_DEADLINE)
+                except ControlPlaneUnreachable:
+                    continue
+                stored()
+                break

@@ -1,4 +1,4 @@
-"""What a worker says of itself four times a second."""
+"""Builds a worker's heartbeats, which report its progress and its speed."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ import psutil
 from reknit.events import WorkerHeartbeat
 from reknit.sampling.sample_order import SampleSchedule
 
-from .thread_exchange import Exchange
+from .driver import RingDriver
 
 _WINDOW = 5.0
 _SLOTS = 32
 
 
-class Gauge:
-    """Measures steps and slots; written by the main thread, read by the bus thread."""
+class HeartbeatMeter:
+    """Measures steps and slots. The training thread records them, and the bus thread reads them without a lock."""
 
-    def __init__(self, shared: Exchange, course: SampleSchedule) -> None:
-        self._shared, self._course = shared, course
+    def __init__(self, driver: RingDriver, schedule: SampleSchedule) -> None:
+        self._driver, self._schedule = driver, schedule
         self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=2048)
         self._slots: collections.deque[float] = collections.deque(maxlen=_SLOTS)
         self._computed = 0
@@ -31,47 +31,47 @@ class Gauge:
         self._finite = True
         self._process = psutil.Process()
 
-    def slot_took(self, seconds: float) -> None:
-        """A micro-batch was computed. The first one has to warm up, so it counts only until there is another."""
+    def record_slot(self, seconds: float) -> None:
+        """Record the duration of a slot. The first slot includes warm-up, so the second one replaces it."""
         if self._computed == 1:
             self._slots.clear()
         self._slots.append(seconds)
         self._computed += 1
 
-    def committed(self, samples: int, loss: float | None) -> None:
-        """A step of so many samples was committed."""
+    def record_step(self, samples: int, loss: float | None) -> None:
+        """Record a committed step with this number of samples."""
         self._samples += samples
         self._steps.append((time.monotonic(), self._samples))
         self._loss = loss
-        self._finite = loss is None or math.isfinite(loss)  # of this step: one that was skipped is over
+        self._finite = loss is None or math.isfinite(loss)  # Earlier nonfinite steps no longer count.
 
-    def pulse(self) -> WorkerHeartbeat:
-        """The heartbeat for this moment."""
-        shared, course = self._shared, self._course
+    def heartbeat(self) -> WorkerHeartbeat:
+        """Return the current heartbeat."""
+        driver, schedule = self._driver, self._schedule
         now = time.monotonic()
         steps = list(self._steps)
         recent = steps[bisect.bisect_left(steps, (now - _WINDOW, 0)) :]
         span = recent[-1][0] - recent[0][0] if len(recent) > 1 else 0.0
         slots = list(self._slots)
-        step = shared.main_step if shared.main_step is not None else shared.step
+        step = driver.state.training_step if driver.state.training_step is not None else driver.state.step
         return WorkerHeartbeat(
-            worker=shared.worker,
-            incarnation=shared.incarnation,
-            generation=shared.generation,
+            worker=driver.worker,
+            incarnation=driver.state.incarnation,
+            generation=driver.state.generation,
             step=step,
-            committed=shared.step,
-            phase=shared.phase,
-            in_phase=now - shared.phase_since,
+            committed=driver.state.step,
+            phase=driver.state.phase,
+            in_phase=now - driver.state.phase_since,
             samples=self._samples,
             rate=(recent[-1][1] - recent[0][1]) / span if span else 0.0,
             step_seconds=span / (len(recent) - 1) if span else 0.0,
             compute_seconds=sum(slots) / len(slots) if slots else 0.0,
-            slots=sum(r.end - r.first for r in shared.owners if r.worker == shared.worker),
+            slots=sum(r.end - r.first for r in driver.state.owners if r.worker == driver.worker),
             loss=self._loss if self._finite else None,
             loss_finite=self._finite,
-            epoch=course.epoch_of(min(step, course.steps - 1)),
-            steps_in_all=shared.total,
+            epoch=schedule.epoch_of(min(step, schedule.steps - 1)),
+            steps_in_all=driver.state.total,
             rss=self._process.memory_info().rss,
-            current=shared.current,
+            current=driver.state.up_to_date,
             cpu_seconds=time.process_time(),
         )

@@ -1,7 +1,8 @@
-"""Ledger records on their way to the log: all workers keep those not known to be stored, the owner of slot 0 publishes.
+"""Queues the ledger records of committed steps until the event log has stored them.
 
-If it dies, the next owner of slot 0 publishes again from the last step that the ring knows to be stored: a record may
-appear twice in the log, never not at all. So it is with the order that a sampler has drawn for an epoch.
+Every worker keeps the records that are not known to be stored, and the owner of slot 0 publishes them. If that worker
+fails, the next owner of slot 0 publishes them again. A record can therefore appear twice, but it is never lost. The
+sample orders that a custom sampler has drawn are published in the same way.
 """
 
 from __future__ import annotations
@@ -9,61 +10,66 @@ from __future__ import annotations
 import itertools
 import threading
 import time
+from collections.abc import Callable
 
 import msgspec
 
 from reknit.events import OrderDrawn, StepsCommitted
 from reknit.runtime import msgpack_codec
 from reknit.sampling import step_time_histogram
-from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Committed
 
-from .thread_exchange import Exchange
+from .event_sink import EventSink
 
-_EVERY = 1.0
-_AT_MOST = 500
-_METRICS = 32  # names of a step that go to the log, for the monitor's curves; it keeps them for the whole run
+_FLUSH_INTERVAL = 1.0
+_MAX_RECORDS = 500
+_MAX_METRICS = 32  # The monitor keeps a curve of each metric for the whole run.
 
 
 class Record(msgspec.Struct, frozen=True):
-    """One committed step and its global mean loss."""
+    """A committed step and its global mean loss."""
 
     of: Committed
     loss: float | None
-    seconds: float = 0.0  # since the step before was committed in the same world, 0: not known
+    seconds: float = 0.0  # The time since the previous commit of the same generation, or 0 if unknown.
 
 
-class Pending:
-    """Records of committed steps that are not known to be in the log; whoever waits for `shared` hears of changes."""
+class LedgerQueue:
+    """The records that are not known to be stored. This class is thread-safe.
 
-    def __init__(self, shared: Exchange) -> None:
+    Args:
+        on_stored: Called on any thread after the broker has stored some records.
+    """
+
+    def __init__(self, run: str, slots: int, sink: EventSink, *, on_stored: Callable[[], None] = lambda: None) -> None:
         self.stored = -1
-        self._shared = shared
+        self._run, self._slots, self._sink, self._on_stored = run, slots, sink, on_stored
         self._records: list[Record] = []
-        self._orders: dict[int, OrderDrawn] = {}  # by the step whose record they go with
+        self._orders: dict[int, OrderDrawn] = {}  # The key is the step whose record includes the order.
         self._sent = -1
-        self._last = time.monotonic()
-        self._before: tuple[int, int, float] | None = None
-        """Step, generation and time of the commit before."""
+        self._last_flush = time.monotonic()
+        self._previous: tuple[int, int, float] | None = None
+        """The step, the generation and the time of the previous commit."""
         self._lock = threading.Lock()
 
     def add(self, record: Record, *, publish: bool) -> None:
-        """Keep a record; the owner of slot 0 says `publish` and sends what is due."""
+        """Queue a record. With `publish`, also publish the queued records if that is due."""
         now, of = time.monotonic(), record.of
-        before, self._before = self._before, (of.step, of.generation, now)
-        if before is not None and before[:2] == (of.step - 1, of.generation):
-            record = Record(of, record.loss, now - before[2])
+        previous, self._previous = self._previous, (of.step, of.generation, now)
+        if previous is not None and previous[:2] == (of.step - 1, of.generation):
+            record = Record(of, record.loss, now - previous[2])
         with self._lock:
             self._records.append(record)
-        if publish and (now - self._last >= _EVERY or len(self._records) >= _AT_MOST):
+        if publish and (now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _MAX_RECORDS):
             self.flush()
 
-    def drew(self, step: int, order: OrderDrawn) -> None:
-        """A step begins, the first one here of an epoch with this order."""
+    def add_order(self, step: int, order: OrderDrawn) -> None:
+        """Attach the sample order of an epoch to the record of this worker's first step in that epoch."""
         with self._lock:
             self._orders[step] = order
 
-    def known(self, stored: int) -> None:
-        """The ring knows that records up to `stored` are in the log."""
+    def mark_stored(self, stored: int) -> None:
+        """Discard the records up to step `stored`, because the event log has them."""
         with self._lock:
             if stored > self.stored:
                 self.stored = stored
@@ -71,26 +77,26 @@ class Pending:
                 self._orders = {step: order for step, order in self._orders.items() if step > stored}
 
     def rewind(self, step: int) -> None:
-        """Records of `step` and later are void: the run goes on from an older state."""
+        """Discard the records of `step` and of later steps, because the run resumes from an earlier state."""
         with self._lock:
             self._records = [r for r in self._records if r.of.step < step]
             self._sent = min(self._sent, step - 1)
             self.stored = min(self.stored, step - 1)
 
     def resend(self) -> None:
-        """A new ring: what the owner before may or may not have stored is sent again."""
+        """Treat all queued records as unpublished, because their publisher may have failed."""
         with self._lock:
             self._sent = self.stored
 
     def export(self) -> bytes:
-        """What a learner must know: the records that are not known to be stored."""
+        """Serialize the queue for a syncing worker."""
         with self._lock:
             records = [[msgpack_codec.encode(r.of), r.loss] for r in self._records]
             orders = [[step, msgpack_codec.encode(order)] for step, order in self._orders.items()]
             return msgpack_codec.pack([self.stored, records, *orders])
 
-    def take_over(self, exported: bytes) -> None:
-        """Take over the records of the member whose state was received."""
+    def merge(self, exported: bytes) -> None:
+        """Add the records that were exported together with a copy of the state."""
         stored, records, *orders = msgpack_codec.unpack(exported)
         taken = [Record(msgpack_codec.decode(of, Committed), loss) for of, loss in records]
         with self._lock:
@@ -100,16 +106,16 @@ class Pending:
             self._records = [r for r in (*taken, *newer) if r.of.step > self.stored]
 
     def flush(self) -> None:
-        """Send all records not sent yet, equal owners in one event."""
+        """Publish all unpublished records. Consecutive steps with the same owners share one event."""
         with self._lock:
             due = [r for r in self._records if r.of.step > self._sent]
             if due:
                 self._sent = due[-1].of.step
-            self._last = time.monotonic()
+            self._last_flush = time.monotonic()
             orders = dict(self._orders)
         batch: list[Record] = []
         for record in due:
-            if batch and not _joins(batch[-1], record):
+            if batch and not _can_merge(batch[-1], record):
                 self._publish(batch, orders)
                 batch = []
             batch.append(record)
@@ -118,7 +124,7 @@ class Pending:
 
     @property
     def empty(self) -> bool:
-        """True if every record is known to be stored."""
+        """Whether all records are known to be stored."""
         with self._lock:
             return not self._records
 
@@ -126,13 +132,13 @@ class Pending:
         last = batch[-1]
         times = [r.seconds for r in batch if r.seconds > 0]
         event = StepsCommitted(
-            run=self._shared.context.run,
+            run=self._run,
             first=batch[0].of.step,
             last=last.of.step,
             generation=last.of.generation,
             dead=last.of.dead,
             ranges=last.of.owners,
-            slots=self._shared.slots,
+            slots=self._slots,
             chains=tuple(r.of.chain for r in batch),
             loss=last.loss,
             accumulated=tuple(r.of.step for r in batch if r.of.settled.goes_on),
@@ -140,17 +146,17 @@ class Pending:
             compared=sum(r.of.settled.audit.checked for r in batch),
             times=step_time_histogram.count(times),
             seconds=sum(times),
-            metrics=dict(itertools.islice(last.of.settled.metrics.items(), _METRICS)),
+            metrics=dict(itertools.islice(last.of.settled.metrics.items(), _MAX_METRICS)),
             orders=tuple(orders[r.of.step] for r in batch if r.of.step in orders),
         )
 
         def stored() -> None:
-            self.known(last.of.step)
-            self._shared.notify()
+            self.mark_stored(last.of.step)
+            self._on_stored()
 
-        self._shared.outlet.store(event, stored)
+        self._sink.store(event, stored)
 
 
-def _joins(a: Record, b: Record) -> bool:
+def _can_merge(a: Record, b: Record) -> bool:
     x, y = a.of, b.of
     return (x.generation, x.dead, x.owners, x.step + 1, 0) == (y.generation, y.dead, y.owners, y.step, y.computed_again)

@@ -1,382 +1,323 @@
-"""The engine thread: follows the world, links the ring, calls the roll, reduces step after step, mends what breaks.
-
-One loop: wait for a newer world that has us in it; serve it until it moves or a link breaks; again. Nothing here knows
-torch: a slot is a flat byte buffer, and the main thread computes and applies through `Exchange`.
-"""
+"""The ring thread, which performs the protocol's network operations, and the servers that other workers connect to."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from typing import Any, assert_never
 
-from reknit.events import WorkerDiverged, WorldChanged
-from reknit.runtime.errors import ReknitError
+from reknit.events import WorldChanged
+from reknit.run.ring_repair_without_broker import PURPOSE, Death
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import ReknitError, WireError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective import reduction
-from reknit.worker.collective.reduction import route
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.step_agreement import Plan, Settled
-from reknit.worker.collective.transport import Tcp, Transport
+from reknit.worker.collective import all_reduce, recovery_collectives
+from reknit.worker.collective.flat_layout import rolling_hash
+from reknit.worker.collective.step_agreement import StepRequests
+from reknit.worker.collective.transport import TcpTransport, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
+from reknit.worker.links import peer_connection
 from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.mutual_tls import MutualTls
-from reknit.worker.process import cpu_priority
+from reknit.worker.links.peer_connection import SideServer
 
-from . import early_stop
-from .agreement_input import StepRequestBuilder
-from .audit_consequences import Auditor
-from .death_notices import notice_server
-from .graceful_leave import GracefulLeave
-from .joining.candidate import Candidate
-from .joining.result_stream import CatchUpServer
-from .joining.state_fetch import Fetcher
-from .joining.state_server import StateServer
-from .ledger_queue import Pending, Record
-from .majority_vote import Wrong
-from .own_membership import Standing
-from .recovery_decision import Decision
-from .recovery_protocol import Caller
-from .recovery_report import RecoveryReport
+from . import events as ev
+from . import instructions as op
+from .driver import Network, RingDriver
+from .joining.catch_up_client import CatchUpClient
+from .joining.catch_up_server import CatchUpServer
+from .joining.state_transfer import StateFetcher, StateServer
+from .protocol import Observations
+from .recovery import Report
 from .tasks import Result
-from .thread_exchange import Exchange
 
-_route = functools.lru_cache(maxsize=16)(route)
+LEDGER_TIMEOUT = 120.0
+"""Seconds to wait at the end of a run for the broker to store the last ledger records."""
+_OFFLINE_SHARE = 0.1
+"""The share of the grace period that a leaving worker waits for an unreachable broker before it saves."""
+_MAX_NOTICE_BYTES = 1 << 16
+
+_route = functools.lru_cache(maxsize=16)(all_reduce.route)
 
 
-class Engine:
-    """Runs the ring for one session.
+class RingThread(Network):
+    """Owns all connections of one worker.
 
-    Attributes:
-        listener: where peers connect, None in a world of one.
-        standing: member, candidate or left out.
+    Args:
+        transport: Performs the all-reduce. By default it uses the ring's own links.
+        prepare_copy: See `StateServer`.
+        find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can restore, or -1.
     """
 
     def __init__(
         self,
-        shared: Exchange,
+        driver: RingDriver,
         *,
-        register: Callable[[int], None],  # announces us anew after a world left us out; gets the last step that we hold
-        loss_of: Callable[[Result], float | None],  # reads the global mean loss out of a result buffer, for the ledger
-        ready: Callable[[], object] = lambda: None,  # see `StateServer`
-        transport: Transport | None = None,  # adds up; None: the ring's own links
-        chance: Callable[[], Sequence[str]] = tuple,  # names generators that the script keeps for itself
+        transport: Transport | None = None,
+        prepare_copy: Callable[[], object] = lambda: None,
+        find_checkpoint: Callable[[], int] = lambda: -1,
     ) -> None:
-        context = shared.context
-        self.shared = shared
-        self.ledger = Pending(shared)
-        self.report = RecoveryReport(shared)
-        self.links_made = 0  # how many rings this worker was linked into
-        self.feeder = CatchUpServer(shared)
-        self._teacher = StateServer(shared, ready)
-        self.listener = (
-            None
-            if context.alone
-            else Listener(
+        context = driver.context
+        self._driver = driver
+        self._transport = transport or TcpTransport()
+        self._find_checkpoint = find_checkpoint
+        self.catch_up_server = CatchUpServer(driver)
+        self.catch_up_client = CatchUpClient(driver)
+        self._state_server = StateServer(driver, prepare_copy)
+        self._state_fetcher = StateFetcher(driver)
+        self._notice_server = SideServer(PURPOSE, self._receive_death_notice)
+        self._file_server = FileServer(context) if context.data_dir and not context.alone else None
+        self.listener: Listener | None = None
+        if not context.alone:
+            self.listener = Listener(
                 context.job,
                 context.worker,
                 context.secret,
                 context.host,
-                self._arrived,
+                self._on_connection,
                 share_memory=context.lanes,
                 tls=MutualTls.of(context),
             )
-        )
-        self._files = FileServer(context) if context.data_dir and not context.alone else None
-        self._transport = transport or Tcp()
-        self._loss_of = loss_of
-        self.neighbours = Neighbours(context, listener=self.listener, wait=shared.wait, moved=shared.moved)
-        self._notices = notice_server(shared, self.neighbours, self.report)
-        self._orphans = 0
-        self._scrap: list[Buffer] = []
-        self._learner = Fetcher(shared)
-        self.parting = GracefulLeave(shared, self.neighbours, self.ledger)
-        self.caller = Caller(
-            shared,
-            self.neighbours,
-            self.ledger,
-            parting=self.parting,
-            learner=self._learner,
-            commit=lambda result: self._commit(result, publish=False),
-        )
-        self.voice = StepRequestBuilder(shared, self.ledger, parting=self.parting, feeder=self.feeder)
-        self._auditor = Auditor(shared, chance)
-        self.standing = Standing(shared, Candidate(shared, anew=self._anew, fed=self._fed), register)
-        shared.on_stray = self._stray
-        shared.early.on_spoilt = lambda generation: self.neighbours.abort(before=generation + 1)
-        self._thread = threading.Thread(target=self._run, name="ring-engine", daemon=True)
+        self.links = Neighbours(context, listener=self.listener, wait=driver.wait, moved=driver.interrupted)
+        self._uncommitted: list[Buffer] = []  # A link may still read these buffers until it is closed.
+        self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
+        driver.network = self
 
-    # ------------------------------------------------------------------------------------ from other threads
+    # ---------------------------------------------------------------------------------- Called from other threads
 
     def start(self) -> None:
-        """Start the engine thread."""
+        """Start the thread."""
         self._thread.start()
 
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
-        """A world was heard (bus thread): what belongs to an older one is aborted at once, unless it was planned."""
-        if world.run != self.shared.context.run:
-            return
-        if self._files is not None and world.status == "running":
-            self._files.serving(world.members)
-        shared = self.shared
-        with shared.cv:
-            now = shared.hear(world)
-            if world in (shared.world, shared.upcoming):
-                self.report.trace = trace
-            if not now:
-                return
-            if shared.generation:
-                self.report.stopped()
-        self.neighbours.abort(before=world.generation)
+        """Pass a membership change to the protocol and to the file server."""
+        if self._file_server is not None and world.run == self._driver.context.run and world.status == "running":
+            self._file_server.serving(world.members)
+        self._driver.send(ev.MembershipChanged(world, trace))
 
-    def on_plan(self, plan: Plan) -> None:
-        """A plan was heard (bus thread)."""
-        with self.shared.cv:
-            have = self.shared.plan
-            if have is None or (plan.generation, plan.version) > (have.generation, have.version):
-                self.shared.plan = plan
+    def hand_over(self, timeout: float) -> None:
+        """Send the pending frames and store the ledger, as far as the timeout allows, before this worker exits."""
+        deadline, ledger = time.monotonic() + timeout, self._driver.ledger
+        if (following := self.links.following) is not None:
+            following.drain(timeout)
+        ledger.flush()
+        self._driver.wait_until(lambda: ledger.empty, deadline - time.monotonic())
 
     def close(self) -> None:
-        """End the engine and free everything; safe to call twice."""
-        with self.shared.cv:
-            self.shared.closed = True
-            self.shared.cv.notify_all()
-        self.neighbours.abort()
+        """Stop all threads and release all resources. This method is idempotent."""
+        self._driver.send(ev.Closed())
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join()
-        self.standing.close()
-        self.feeder.close()
-        self._learner.stop()
+        self.catch_up_client.stop()
+        self.catch_up_server.close()
+        self._state_fetcher.stop()
         self._transport.close()
-        self._unlink()
-        self.shared.early.close()
-        self._teacher.close()
-        self._notices.close()
-        if self._files is not None:
-            self._files.close()
+        self._close_links()
+        self._driver.partial_slot.close()
+        self._state_server.close()
+        self._notice_server.close()
+        if self._file_server is not None:
+            self._file_server.close()
         if self.listener is not None:
             self.listener.close()
 
-    def _arrived(self) -> None:
-        """Somebody has connected (a thread of the listener's)."""
-        if self.listener is not None:
-            self._teacher.arrived(self.listener)
-            self.feeder.arrived(self.listener)
-            self._notices.arrived(self.listener)
-            if self._files is not None:
-                self._files.arrived(self.listener)
-        self.shared.notify()
+    def abort_links(self, before: int | None) -> None:
+        """Abort the links of the generations earlier than `before`, or all links if it is None."""
+        self.links.abort(before)
 
-    # ------------------------------------------------------------------------------------------ engine thread
+    def restart_catch_up(self) -> None:
+        """Make the catch-up client start over with a new copy of the state."""
+        self.catch_up_client.invalidate_state()
+
+    def stream_result(self, result: Result) -> None:
+        """Queue a committed result on the catch-up streams that this worker serves."""
+        self.catch_up_server.committed(result)
+
+    def _on_connection(self) -> None:
+        if self.listener is not None:
+            self._state_server.arrived(self.listener)
+            self.catch_up_server.arrived(self.listener)
+            self._notice_server.arrived(self.listener)
+            if self._file_server is not None:
+                self._file_server.arrived(self.listener)
+        self._driver.notify()
+
+    def _receive_death_notice(self, sock: socket.socket) -> None:
+        payload = peer_connection.receive(sock, _MAX_NOTICE_BYTES)["deaths"]
+        try:
+            deaths: tuple[Death, ...] = msgpack_codec.decode(payload, tuple[Death, ...])
+        except WireError:
+            return
+        self._driver.send(ev.DeathsReported(deaths))
+        peer_connection.send(sock, {"ok": True})
+
+    # ------------------------------------------------------------------------------------------------- Operations
 
     def _run(self) -> None:
+        driver = self._driver
         try:
-            while not self.shared.closed and not self.shared.finished:
-                world = self.standing.next_world()
-                if world is None:
-                    return
+            while not isinstance(operation := driver.next_operation(), op.Stop):
                 try:
-                    self._serve(world)
+                    reply = self._perform(operation)
                 except WorldMoved:
-                    pass
-                except LinkBroken as broken:
-                    self._lost(world, broken)
-                self.shared.switch()
-        except Exception as error:  # noqa: BLE001 - whatever it is, the main thread must end with it rather than wait for ever
-            self.shared.fail(error)
+                    reply = ev.OperationCancelled()
+                except LinkBroken as error:
+                    reply = self._link_failed(error)
+                if reply is not None:
+                    driver.send(reply)
+        except Exception as error:  # noqa: BLE001 - The training thread must raise any error instead of waiting forever.
+            driver.send(ev.Failed(error))
         finally:
-            self.neighbours.abort()
+            self.links.abort()
 
-    def come_back(self) -> None:
-        """Register again after a world went on without us (main thread)."""
-        self.standing.come_back()
+    def _perform(self, operation: op.Operation) -> ev.Event | None:  # noqa: C901, PLR0911, PLR0912 - One case each.
+        match operation:
+            case op.AllReduce():
+                return self._all_reduce(operation)
+            case op.StartCatchUp(members, generation, last_step):
+                self.catch_up_client.follow(members, generation, last_step)
+            case op.FinishCatchUp(members, generation, wait):
+                complete = wait and self.catch_up_client.wait_for_end(members, generation, self._driver.interrupted)
+                self.catch_up_client.stop()
+                return ev.CatchUpFinished(complete)
+            case op.Connect(world, incarnation, bypassed):
+                self.catch_up_server.serving(world)
+                self._close_links()
+                self.links.link(world.members, incarnation, world.generation, bypassed)
+                return ev.Connected()
+            case op.Handshake(rank, size, report):
+                items = self._all_gather(rank, size, msgpack_codec.encode(report))
+                return ev.ReportsReceived(tuple(msgpack_codec.decode(item, Report) for item in items))
+            case op.PrepareRestore():
+                return self._prepare_restore(operation)
+            case op.FetchState(sources, generation, min_step):
+                self._state_fetcher.set_sources(sources, generation)
+                self._state_fetcher.fetch(min_step)
+            case op.SendResult(result):
+                return self._send_result(result)
+            case op.ReceiveResult():
+                return self._receive_result(operation)
+            case op.DrainLinks():
+                self.links.drain()
+            case op.StoreLedger():
+                self._store_ledger()
+                return ev.LedgerStored()
+            case op.GatherFinalDigests(rank, size, weights, state):
+                items = self._all_gather(rank, size, [weights, state])
+                return ev.FinalDigestsReceived(tuple((int(first), int(second)) for first, second in items))
+            case op.SendGoodbye(steps):
+                self.links.bye(steps)
+                return ev.GoodbyeSent()
+            case op.Stop():
+                pass
+            case _:
+                assert_never(operation)
+        return None
 
-    # ------------------------------------------------------------------------------------------------ serving
-
-    def _serve(self, world: WorldChanged) -> None:
-        ring = [m.worker for m in world.members]
-        self.report.serves()
-        cpu_priority.end()
-        self.standing.enter(world)
-        self.feeder.serving(world)
-        began = time.monotonic()
-        self._link(world)
-        linked = time.monotonic()
-        decision = self.caller.call(world)
-        self._orphans = decision.orphans
-        self.report.linked(world, decision, began, linked)
-        self.parting.serving(world)
-        if self.links_made == 1 and not world.planned:  # all begin here together
-            self.shared.auditing.began = decision.step
-        self.shared.reducing = True
-        while self.shared.step < self.shared.total:
-            settled = self._reduce(world, ring, decision)
-            if settled.audit.commits and settled.switch:
-                self._part_for(settled.switch)
-                return
-        self.shared.switch()
-        self.parting.finish(ring)
-
-    def _part_for(self, generation: int) -> None:
-        """A planned world follows: what we owe the next worker of this ring is sent before the links are closed."""
-        self.report.stopped()
-        self.neighbours.drain()
-        with self.shared.cv:
-            while not self.shared.moved():
-                heard = self.shared.upcoming or self.shared.world
-                if heard is not None and heard.generation >= generation:
-                    return
-                self.shared.cv.wait()
-
-    def _link(self, world: WorldChanged) -> None:
-        self._unlink()
-        self.links_made += 1
-        self.neighbours.link(world.members, self.shared.incarnation, world.generation, self.shared.without)
-
-    def _reduce(self, world: WorldChanged, ring: list[str], decision: Decision) -> Settled:
-        shared = self.shared
-        owners = shared.owners
-        step = shared.step
-        where = _route(tuple(ring), owners, shared.worker)
-        following = self.neighbours.following
-        began = time.monotonic()
-        shared.early.anew(world.generation)
-        work = reduction.Reduction(
-            step=step,
-            slots=shared.slots,
-            shape=shared.shape,
-            where=where,
-            previous=self.neighbours.previous,
+    def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
+        driver, state, following = self._driver, self._driver.state, self.links.following
+        driver.partial_slot.start_all_reduce(operation.generation)
+        work = all_reduce.Reduction(
+            step=operation.step,
+            slots=state.config.slots,
+            shape=operation.shape,
+            route=_route(operation.ring, operation.owners, driver.worker),
+            previous=self.links.previous,
             following=following,
-            result=shared.pool.take(shared.shape),
-            chain=shared.chain,
-            own=shared.own_buffers,
-            arrivals=shared.early,
-            samples=lambda slot: shared.samples(step, slot),
-            wishes=self.voice.wishes,
-            settle=lambda wishes: early_stop.settle(
-                wishes,
-                owners,
-                shared.slots,
-                generation=world.generation,
-                ring=ring,
-                current=decision.current,
-                used=shared.used(step),
-                short=self.parting.short,
-            ),
-            witness=lambda: shared.own_weights() if shared.current else 0,
-            own_shape=lambda: shared.own_shape,
-            take=shared.pool.take,
-            tells=self.report.fresh,
+            result=driver.pool.take(operation.shape),
+            chain=operation.chain,
+            own=lambda: driver.wait_in_ring(state.computed_slots),
+            arrivals=driver.partial_slot,
+            samples=functools.partial(state.data.samples, operation.step),
+            requests=self._step_requests,
+            settle=state.settle,
+            witness=lambda: driver.wait_in_ring(state.weights_digest) if state.up_to_date else 0,
+            own_shape=lambda: state.slot_shape,
+            take=driver.pool.take,
+            announce_shape=operation.announce_shape,
         )
         try:
             settled, chain = self._transport.reduce(work)
         except ReknitError:
-            self._scrap.append(work.result)  # a sender may still read it: it is free once the links are closed
+            self._uncommitted.append(work.result)
             raise
-        if not settled.audit.commits:
-            self._scrap.append(work.result)  # as above
-            self._auditor.stop(world, step, settled.audit)
-            return settled
-        if settled.away:
-            self._scrap.append(work.result)  # as above
-            self._without(settled, step)
-            return settled
-        self._auditor.committed(world, step, settled.audit)
+        if not settled.commits:
+            self._uncommitted.append(work.result)
         ticket = following.issued if following is not None else 0
-        again, self._orphans = self._orphans, 0
-        committed = Committed(step, world.generation, owners, settled, chain, again, len(shared.without))
-        self._commit(Result(work.result, committed, work.shape, following, ticket), publish=where.place == 0)
-        self.report.committed(committed, began, first=where.place == 0)
-        return settled
+        return ev.AllReduceFinished(settled, chain, work.result, work.shape, following, ticket)
 
-    def _without(self, settled: Settled, step: int) -> None:
-        """Scripts have left the loop: nothing is committed; the run is over, or the step is done without them."""
-        shared = self.shared
-        if settled.over:
-            shared.end_before(step, settled.away)
-            return
-        self.parting.leavers |= settled.away  # they have no voice any more
-        shared.adopt(step, settled.owners)
-        if shared.worker in settled.away:
-            self.parting.left_alone()
+    def _step_requests(self) -> StepRequests:
+        driver, server = self._driver, self.catch_up_server
 
-    def _anew(self, step: int, chain: int) -> None:
-        """A candidate begins (again) with a fresh copy of the state (its own thread)."""
-        self.shared.start_learning(step, (), chain)
-        self.ledger.rewind(step)
+        def requests() -> StepRequests | None:
+            if not driver.state.requests_ready():
+                return None
+            observed = Observations(driver.ledger.stored, driver.sink.offline, len(server.clients), server.interrupted)
+            return driver.state.step_requests(observed, time.monotonic())
 
-    def _fed(self, result: Result) -> None:
-        """A candidate's next result (its own thread)."""
-        self._commit(result, publish=False)
-        with self.shared.cv:  # it followed on ours, chain and all: what we have is the run's
-            self.shared.current = self.shared.whole and not self.shared.learning
+        return driver.wait_in_ring(requests)
 
-    def _commit(self, result: Result, *, publish: bool) -> None:
-        shared = self.shared
-        settled = result.of.settled
-        record = Record(result.of, self._loss_of(result))
-        with shared.cv:
-            if settled.checkpoint:
-                shared.checkpoint_settled(settled.checkpoint)
-                if settled.offline:
-                    shared.offline.restart(time.monotonic(), result.of.step + 1, leaving=bool(shared.leaving))
-            if settled.stop:
-                shared.total = min(shared.total, result.of.step + 1)
-            if sum(note.ended and note.last for _, note in settled.lanes) == shared.slots:
-                shared.run_out(result.of.step + 1)
-            shared.complete(result)
-        self.feeder.committed(result)
-        self.ledger.known(settled.ledger)
-        self.ledger.add(record, publish=publish)
-        if publish and settled.checkpoint:
-            self.ledger.flush()  # a checkpoint counts only once the ledger reaches its step
-        self.parting.committed(settled, result.of.owners)
+    def _all_gather(self, rank: int, size: int, item: object) -> list[Any]:
+        return recovery_collectives.all_gather(rank, size, self.links.previous, self.links.following, item)
 
-    # ------------------------------------------------------------------------------------- when it breaks
+    def _prepare_restore(self, operation: op.PrepareRestore) -> ev.RestorePrepared:
+        self._state_fetcher.cancel()
+        if operation.list_checkpoints:
+            with contextlib.suppress(ReknitError):  # Unreachable storage is no reason to lose the state in memory.
+                return ev.RestorePrepared(self._find_checkpoint())
+        return ev.RestorePrepared(-1)
 
-    def _stray(self, step: int, wrong: Wrong) -> None:
-        """This worker has other bits than the ring agreed on (any thread)."""
-        self.shared.outlet.post(
-            WorkerDiverged(
-                worker=wrong.worker,
-                incarnation=self.shared.incarnation,
-                node=self.shared.context.node,
-                generation=self.shared.generation,
-                step=step,
-                what=wrong.what,
-                digest=wrong.digest,
-                right=wrong.right,
-                by=wrong.by,
-                observer=wrong.worker,
-            )
+    def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
+        chain = rolling_hash(result.of.settled.chain, result.buffer)
+        if chain != result.of.chain:
+            return ev.ResultCorrupted(chain)
+        following = self.links.following
+        assert following is not None
+        result.ticket = recovery_collectives.send_result(following, result.of, result.buffer, result.shape)
+        result.link = following
+        return ev.ResultSent()
+
+    def _receive_result(self, operation: op.ReceiveResult) -> ev.ResultReceived:
+        previous, following = self.links.previous, self.links.following if operation.forward else None
+        assert previous is not None
+        committed, ticket, buffer, shape = recovery_collectives.receive_result(
+            previous, following, operation.step, self._driver.pool.take
         )
-        self.standing.note_unfit()
-        self.neighbours.abort()
+        if rolling_hash(committed.settled.chain, buffer) != committed.chain:
+            reason = f"diverged: the result of step {operation.step} arrived other than it was"
+            raise LinkBroken("previous", reason, diverged=True)
+        return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
 
-    def _lost(self, world: WorldChanged, broken: LinkBroken) -> None:
-        shared = self.shared
-        if broken.orderly and shared.main_step is not None and shared.main_step >= shared.total:
-            self.parting.bye()
-            return
-        with shared.cv:
-            self.report.stopped()
-            shared.enter("wait")
-            if shared.moved() or shared.upcoming is not None:
-                return
-        following = self.neighbours.following
-        if shared.weights.why or shared.early.spoilt:
-            broken = LinkBroken(
-                broken.side, shared.weights.why or shared.early.spoilt, diverged=bool(shared.weights.why)
-            )
-        elif following is not None and following.failure:
-            broken = LinkBroken("next", following.failure)
-        self.report.broke(world, broken)
+    def _store_ledger(self) -> None:
+        driver, start = self._driver, time.monotonic()
+        driver.ledger.flush()
+        with driver.lock:
+            while not driver.ledger.empty and (waited := time.monotonic() - start) < LEDGER_TIMEOUT:
+                if driver.state.leave_reason and driver.sink.offline and waited > _OFFLINE_SHARE * driver.context.grace:
+                    return
+                if driver.interrupted():
+                    raise WorldMoved("the membership changed while the ledger was being stored")
+                driver.wait(0.25)
 
-    def _unlink(self) -> None:
-        self.neighbours.close()
-        while self._scrap:
-            self.shared.pool.give(self._scrap.pop())
+    def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:
+        following = self.links.following
+        return ev.LinkFailed(
+            error.side,
+            error.reason,
+            orderly=error.orderly,
+            unmade=error.unmade,
+            diverged=error.diverged,
+            invalidated=self._driver.partial_slot.invalidated,
+            send_error=following.failure if following is not None else "",
+        )
+
+    def _close_links(self) -> None:
+        self.links.close()
+        self._driver.pool.give(*self._uncommitted)
+        self._uncommitted.clear()

@@ -1,100 +1,135 @@
-"""What the main thread is told to do next, and the result that it applies."""
+"""The tasks that the protocol assigns to the training thread, and the data that they carry."""
 
 from __future__ import annotations
 
 import dataclasses
+from typing import Protocol
 
 import msgspec
 
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective.pieces import Shape
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.links.link import Link
+from reknit.worker.collective.flat_layout import Shape
+from reknit.worker.collective.step_agreement import Committed
 
-from .copy_requests import StateCopy
+
+class Sender(Protocol):
+    """The send progress of a link."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether the link is closed."""
+
+    @property
+    def done(self) -> int:
+        """The ticket of the latest frame that was sent completely."""
+
+
+@dataclasses.dataclass(slots=True)
+class Result:
+    """The all-reduce result of one committed step."""
+
+    buffer: Buffer  # The sum over all slots, not yet divided.
+    of: Committed
+    shape: Shape
+    link: Sender | None = None  # This link reads the buffer until `link.done >= ticket`.
+    ticket: int = 0
+    holds: int = 0  # The number of catch-up streams that still have to send the buffer.
+    released: bool = False  # The protocol no longer needs the buffer.
+
+    @property
+    def sending(self) -> bool:
+        """Whether a link or a catch-up stream may still read the buffer."""
+        return self.holds > 0 or (self.link is not None and not self.link.closed and self.link.done < self.ticket)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
+class StateCopy:
+    """A copy of the tracked state at the start of `step`."""
+
+    step: int
+    chain: int  # The rolling hash of all results before that step.
+    layout: bytes  # The encoded tensor layout.
+    memory: memoryview  # The tensor data.
+    ledger: bytes  # The ledger records that may not be stored yet (`LedgerQueue.export`).
+    script: bytes = b""  # The serialized position in a stream.
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class CopyRequest:
+    """A syncing worker's request for a copy of the state. The protocol fills in the reply."""
+
+    min_step: int
+    started: bool = False  # The training thread is making the copy.
+    copy: StateCopy | None = None
+    error: str = ""  # The reason why this worker cannot provide a copy.
+    permanent: bool = False  # The state cannot be serialized, so no other worker can provide a copy either.
+
+
+class Begin(msgspec.Struct, frozen=True):
+    """Start training at `step`, and send `StepStarted`."""
+
+    step: int
 
 
 class Compute(msgspec.Struct, frozen=True):
-    """Work: compute this slot; `orphan`: another worker had it and died."""
+    """Compute a slot, and send `SlotComputed`. An `orphan` slot was taken over from a failed worker."""
 
     step: int
     slot: int
     orphan: bool = False
 
 
-class Apply(msgspec.Struct, frozen=True):
-    """Work: the step's result is complete; apply it."""
-
-    step: int
-    result: Result
-
-
-class Begin(msgspec.Struct, frozen=True):
-    """Work: this worker has the state; its next step is `step`."""
-
-    step: int
-
-
-class Load(msgspec.Struct, frozen=True):
-    """Work: put this state, received from a peer, into the tracked objects."""
-
-    state: StateCopy
-
-
-class Restore(msgspec.Struct, frozen=True):
-    """Work: nobody has the run's state; restore the newest checkpoint, or declare the fresh state to be the run's."""
-
-
-class Copy(msgspec.Struct, frozen=True):
-    """Work: a learner waits for a copy of the state as it is at the beginning of `step`."""
-
-    step: int
-
-
 class Audit(msgspec.Struct, frozen=True):
-    """Work: compute this slot of the step in flight, to be compared with what another worker gets."""
+    """Compute a slot redundantly, and send `SlotAudited`. The gradient is compared but not used."""
 
     step: int
     slot: int
 
 
 class Verify(msgspec.Struct, frozen=True):
-    """Work: take a digest of the weights that `step` is computed with, as they are now."""
+    """Compute the digest of the current weights, and send `DigestComputed`."""
 
     step: int
 
 
+class Apply(msgspec.Struct, frozen=True):
+    """Apply the result of a committed step, and send `StepStarted` for the next step."""
+
+    step: int
+    result: Result
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """Copy the state for syncing workers. Send `CopyStarted`, and then `CopyFinished` or `CopyFailed`."""
+
+    step: int
+
+
+class Load(msgspec.Struct, frozen=True):
+    """Load the state that was received from another worker, and send `StateLoaded`."""
+
+    state: StateCopy
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """No worker has the run's state. Restore a checkpoint or keep the initial state, and send `StateRestored`."""
+
+
+class Rejoin(msgspec.Struct, frozen=True):
+    """Register with the job again after an eviction. The protocol has already started a new incarnation."""
+
+    last_step: int  # The latest step whose result this worker has, or -1.
+    has_state: bool  # The worker may be able to catch up from its own state.
+
+
 class Leave(msgspec.Struct, frozen=True):
-    """Work: this worker is out of the world for good (drained, or the run was stopped)."""
+    """Leave the training loop, because this worker was drained or the run was stopped."""
 
     reason: str
 
 
-class ComeBack(msgspec.Struct, frozen=True):
-    """Work: a world was made without this worker; it may ask to be taken in again."""
-
-
 class Done(msgspec.Struct, frozen=True):
-    """Work: none is left; everybody has the last result."""
+    """The run is complete, and all workers have the same final state."""
 
 
-Work = Compute | Apply | Begin | Load | Restore | Copy | Audit | Verify | Leave | ComeBack | Done
-
-
-@dataclasses.dataclass(slots=True)
-class Result:
-    """The reduced sum of one step."""
-
-    buffer: Buffer  # flat bytes, the sum over all slots (not yet divided)
-    of: Committed  # the committed step
-    shape: Shape  # of the buffer
-    # link, ticket: the buffer is still being sent until `link.done >= ticket`.
-    link: Link | None = None
-    ticket: int = 0
-    holds: int = 0  # feeds that have yet to send the buffer
-    forgotten: bool = False  # nothing else needs the buffer any more
-
-    @property
-    def sending(self) -> bool:
-        """True while a link or a feed may still read the buffer."""
-        return self.holds > 0 or (self.link is not None and not self.link.closed and self.link.done < self.ticket)
+Task = Begin | Compute | Audit | Verify | Apply | Copy | Load | Restore | Rejoin | Leave | Done

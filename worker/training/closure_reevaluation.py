@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective import pieces
-from reknit.worker.collective.means import Sums, fold
-from reknit.worker.collective.pieces import Piece, Shape
+from reknit.worker.collective import flat_layout
+from reknit.worker.collective.flat_layout import Chunk, Shape
+from reknit.worker.collective.means import Sums, ordered_means
 from reknit.worker.data.batches import Batches
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring.driver import RingDriver
 
 from .gradient.flat_buffer import Flat, summary
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .step_api import Step
 
 
-def further_pass(step: Step, shared: Exchange, batches: Batches, flat: Flat, slots: Slots) -> Iterator[Any]:
+def further_pass(step: Step, shared: RingDriver, batches: Batches, flat: Flat, slots: Slots) -> Iterator[Any]:
     """Yield all micro-batches of a step whose result was applied; then gradients, loss and metrics are this pass's.
 
     A pass without any loss or gradient (one that looks at the data, say) leaves the step's own in place.
@@ -47,10 +47,10 @@ def further_pass(step: Step, shared: Exchange, batches: Batches, flat: Flat, slo
                 yield batch
             samples = slots.samples
             buffer, said = slots.collect(step, number, slot, Shape.empty)
-            cut = flat.shape.pieces()
+            cut = flat.shape.chunks()
             taken = taken or summary(flat.shape, buffer).taken > 0
             notes.append(said.metrics)
-            if not (_finite(said.loss) and pieces.finite(buffer, cut)):
+            if not (_finite(said.loss) and flat_layout.is_finite(buffer, cut)):
                 nonfinite.append((slot, samples))
             total = buffer if total is None else _add(total, buffer, cut)
     except GeneratorExit:
@@ -64,11 +64,11 @@ def further_pass(step: Step, shared: Exchange, batches: Batches, flat: Flat, slo
     found = flat.apply(total, samples=batches.count(number), micro_batch=course.micro_batch, used=course.used(number))
     if kept is not None:
         flat.put_back(kept)
-    step.take(found if taken else None, fold(notes), tuple(nonfinite) if taken else step.nonfinite)
+    step.take(found if taken else None, ordered_means(notes), tuple(nonfinite) if taken else step.nonfinite)
     shared.enter("user")
 
 
-def _add(total: Buffer, buffer: Buffer, cut: Sequence[Piece]) -> Buffer:
+def _add(total: Buffer, buffer: Buffer, cut: Sequence[Chunk]) -> Buffer:
     if len(total) != len(buffer):
         raise UnsupportedInRingMode(
             "the micro-batches of a further pass train different parameters",
@@ -76,7 +76,7 @@ def _add(total: Buffer, buffer: Buffer, cut: Sequence[Piece]) -> Buffer:
         )
     for piece in cut:
         part = total[piece.start : piece.end]
-        pieces.fold(part, [buffer], piece, part)
+        flat_layout.add_in_order(part, [buffer], piece, part)
     return total
 
 

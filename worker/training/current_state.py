@@ -17,12 +17,12 @@ from reknit.checkpoint.tensor_layout import Layout
 from reknit.events import CheckpointRestored, Range, WorkerCaughtUp
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import RefusedByJob, StateError
-from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.data.batches import Batches
-from reknit.worker.ring.copy_requests import StateCopy
-from reknit.worker.ring.ledger_queue import Pending
-from reknit.worker.ring.tasks import Result
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.ledger_queue import LedgerQueue
+from reknit.worker.ring.tasks import Result, StateCopy
 from reknit.worker.state import serialization
 from reknit.worker.state.difference import differences
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
@@ -54,7 +54,7 @@ class Replica:
 
     def __init__(
         self,
-        shared: Exchange,
+        shared: RingDriver,
         tracked: Tracked,
         batches: Batches,
         flat: Flat,
@@ -62,7 +62,7 @@ class Replica:
         chaos: Chaos,
         say: Callable[[str], None],
         script: Callable[[], bytes],  # Returns the serialized position in a stream.
-        ledger: Callable[[], Pending],  # what is known of committed steps
+        ledger: Callable[[], LedgerQueue],  # what is known of committed steps
         restored: Callable[[], CheckpointRestored | None],  # what the job's log says last of that
     ) -> None:
         self.position = self.chain = 0
@@ -101,14 +101,14 @@ class Replica:
         if copies and self._changes_early:
             self.saving.wait()
         self._counted = self._count() if copies else ({}, {})
-        shared.begin(step)
-        if self._learned_at is not None and step >= shared.step:
+        shared.send(ev.StepStarted(step))
+        if self._learned_at is not None and step >= shared.state.step:
             seconds, self._learned_at = time.monotonic() - self._learned_at, None
-            shared.outlet.post(
+            shared.sink.post(
                 WorkerCaughtUp(
                     worker=shared.worker,
-                    incarnation=shared.incarnation,
-                    generation=max(shared.generation, shared.world.generation if shared.world else 0),
+                    incarnation=shared.state.incarnation,
+                    generation=max(shared.state.generation, shared.state.world.generation if shared.state.world else 0),
                     step=step,
                     seconds=seconds,
                 )
@@ -161,7 +161,7 @@ class Replica:
     def measured(self, *, begun: bool) -> None:
         """The state was measured by what the best checkpoint is kept by; `begun`: the next step has begun."""
         last = self._last_committed()
-        if last is not None and self.position < self._shared.total:  # the run's last state is saved anyway
+        if last is not None and self.position < self._shared.state.total:  # the run's last state is saved anyway
             checkpoint = measured_checkpoint_id(self._shared.context.run, self.position, last.generation)
             self.saving.take_measured(last, checkpoint, now=begun)
             self.saving.wait()  # the script may change weights before its loop
@@ -182,7 +182,7 @@ class Replica:
         Args:
             within: seconds to finish what is to be written.
         """
-        total, saving, weights = self._shared.total, self.saving, self._shared.weights
+        total, saving, weights = self._shared.state.total, self.saving, self._shared.state.weights
         self._flat.restore_buffers()  # a micro-batch of a step that was never committed may have changed them
         last = self._last if self._last is not None and self._last.step + 1 == self.position == total else None
         own = last_checkpoint_id(self._shared.context.run, total, last.generation) if last is not None else ""
@@ -190,15 +190,19 @@ class Replica:
         if last is not None and not offline and saving.taken_at != total:
             saving.take_last(last, own)
         saving.wait()
-        saving.compared(total, weights.of(total), weights.state)
+        saving.compared(total, weights.digest_of(total), weights.state)
         if not offline and not self._until_saved() and last is not None and saving.taken != own:
             # one that was asked for some steps ahead is given up for a run that stops, perhaps after it was taken
             saving.take_last(last, own)
             saving.wait()
-            saving.compared(total, weights.of(total), weights.state)
+            saving.compared(total, weights.digest_of(total), weights.state)
             self._until_saved()
-        if last is not None and (offline or self._shared.outlet.offline) and self._shared.last_save.saved < total:
-            saving.save_last_offline(last, weights.of(total), weights.state, within)
+        if (
+            last is not None
+            and (offline or self._shared.sink.offline)
+            and self._shared.state.leave_checkpoint.saved < total
+        ):
+            saving.save_last_offline(last, weights.digest_of(total), weights.state, within)
         saving.close(within)
 
     def _members(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
@@ -217,7 +221,7 @@ class Replica:
             self._refuse(f"result of step {step}: {error}", error)
 
     def _refuse(self, why: str, error: StateError) -> NoReturn:
-        self._shared.tell_refused(f"{why} ({error.hint})" if error.hint else why)
+        self._shared.publish_refusal(f"{why} ({error.hint})" if error.hint else why)
         raise RefusedByJob(why, hint=error.hint) from error
 
     def _until_saved(self) -> bool:
@@ -227,18 +231,20 @@ class Replica:
             False if the service has given it up, and another one may be had.
         """
         shared, checkpoint = self._shared, self.saving.taken
-        with shared.cv:
-            shared.last_save.end(time.monotonic(), shared.total, checkpoint)
-            while self.saving.taken_at == shared.total and shared.last_save.saved < shared.total:
-                if shared.last_save.given_up(checkpoint):
+        with shared.lock:
+            shared.send(ev.FinalCheckpointTaken(checkpoint))
+            while (
+                self.saving.taken_at == shared.state.total and shared.state.leave_checkpoint.saved < shared.state.total
+            ):
+                if shared.state.leave_checkpoint.was_cancelled(checkpoint):
                     return False
-                left = shared.last_save.left(time.monotonic())
-                if left <= 0 or shared.outlet.offline:
+                left = shared.state.leave_checkpoint.remaining(time.monotonic())
+                if left <= 0 or shared.sink.offline:
                     break
-                shared.cv.wait(min(left, 0.25))
+                shared.wait(min(left, 0.25))
         return True
 
-    def load(self, copy: StateCopy, ledger: Pending, changing: str = "") -> None:
+    def load(self, copy: StateCopy, ledger: LedgerQueue, changing: str = "") -> None:
         """Take over the state that a peer has sent, and the ledger records that came with it.
 
         Args:
@@ -250,7 +256,7 @@ class Replica:
         """
         self.saving.wait()
         layout = Layout.decode(copy.layout)
-        if self._shared.weights.otherwise:
+        if self._shared.state.weights.script_mismatches:
             self._blame_script(copy.step, layout, changing)
         try:
             serialization.load(self._tracked, layout, copy.memory)
@@ -258,10 +264,10 @@ class Replica:
             self._refuse(f"the run's state before step {copy.step} does not fit this worker's: {error}", error)
         self._flat.commit_buffers()
         self.saving.forget()
-        ledger.take_over(copy.ledger)
+        ledger.merge(copy.ledger)
         self._learned_at = time.monotonic()
         self.position, self.chain = copy.step, copy.chain
-        self._shared.loaded(copy.step)
+        self._shared.send(ev.StateLoaded(copy.step))
 
     def put_back(self, copy: StateCopy) -> None:
         """Load a state once more: the script has changed it since, where it had been changed already."""
@@ -271,10 +277,10 @@ class Replica:
 
     def _blame_script(self, step: int, layout: Layout, changing: str) -> None:
         """Say what differs besides the weights; once may be an accident of the script's, twice it would go on so."""
-        weights = self._shared.weights
-        if weights.otherwise == self._blamed:
+        weights = self._shared.state.weights
+        if weights.script_mismatches == self._blamed:
             return
-        self._blamed = weights.otherwise
+        self._blamed = weights.script_mismatches
         apart = differences(self._tracked, layout)
         if step != self.position:  # a schedule goes on meanwhile, and counts do
             later = f", {step - self.position} step{'s' * (step - self.position > 1)} later"
@@ -290,32 +296,34 @@ class Replica:
             print(f"reknit: {why}. Again, and this worker is put out; {SHARED}", file=sys.stderr, flush=True)  # noqa: T201 - the worker's log
             return
         why = f"{why}; it was not the first time"
-        self._shared.tell_refused(f"{why} ({SHARED})")
+        self._shared.publish_refusal(f"{why} ({SHARED})")
         raise RefusedByJob(why, hint=SHARED)
 
     def left_behind(self) -> None:
         """The run went on without us, and results of it will be applied until we have caught up."""
         self._learned_at = time.monotonic()
 
-    def restore(self, ledger: Pending) -> None:
+    def restore(self, ledger: LedgerQueue) -> None:
         """Nobody has the run's state: see `Origin.restore`."""
         self.position, self.chain = self.origin.restore(self.position, ledger)
 
-    def copy_for_learners(self, step: int, ledger: Pending, script: Callable[[], bytes]) -> None:
+    def copy_for_learners(self, step: int, ledger: LedgerQueue, script: Callable[[], bytes]) -> None:
         """Copy the state before `step` for those that wait for it; `script` returns the position in a stream."""
         self._flat.restore_buffers()
-        self.saving.copy_for_learners(step, self.chain, self._shared.generation, ledger.export(), script)
+        self.saving.copy_for_learners(step, self.chain, self._shared.state.generation, ledger.export(), script)
 
     def verify(self, step: int) -> None:
         """Take the digest of the weights that a step was computed with; after the last step, of all the state."""
         self._weights.renew()
         digest = self._weights.take()
-        wanted = step in (self._shared.total, self.saving.taken_at)
-        self._shared.verified(
-            step,
-            digest,
-            state=self._state_digest() if wanted else 0,
-            sketch=self._weights.sketch(),
+        wanted = step in (self._shared.state.total, self.saving.taken_at)
+        self._shared.send(
+            ev.DigestComputed(
+                step,
+                digest,
+                state=self._state_digest() if wanted else 0,
+                sketch=self._weights.sketch(),
+            )
         )
 
     def _state_digest(self) -> int:

@@ -10,7 +10,7 @@ from reknit.events import Content, Terms, WorkerRegistered
 from reknit.worker.data import dataset_fingerprint
 from reknit.worker.data.batches import Batches
 from reknit.worker.process import packages_to_preload
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring.driver import RingDriver
 from reknit.worker.state.tracked import Tracked
 
 from . import numeric_contract
@@ -21,7 +21,7 @@ class Registration:
     """Said before the first step, and again each time a world was made without this worker although it lives."""
 
     def __init__(
-        self, shared: Exchange, tracked: Tracked, batches: Batches, bus: BusThread | None, rounds: dict[int, int]
+        self, shared: RingDriver, tracked: Tracked, batches: Batches, bus: BusThread | None, rounds: dict[int, int]
     ) -> None:
         context = shared.context
         self._rounds = rounds
@@ -48,10 +48,10 @@ class Registration:
             content=self._content,
             code=self._code,
         )
-        self._shared.outlet.post(
+        self._shared.sink.post(
             WorkerRegistered(
                 worker=context.worker,
-                incarnation=self._shared.incarnation,
+                incarnation=self._shared.state.incarnation,
                 node=context.node,
                 run=context.run,
                 pid=os.getpid(),

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import signal
 import sys
-import time
 from collections.abc import Callable
 
 from reknit.events import WorkerFinished
 from reknit.worker.process.failure import Interrupted, Left
-from reknit.worker.ring.tasks import Begin, Compute, Done, Work
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.tasks import Begin, Compute, Done, Task
 
 from .run_parts import Parts
 
@@ -29,7 +29,7 @@ _WRITING = 60.0
 class Ending:
     """The end of one run, on the main thread."""
 
-    def __init__(self, run: Parts, take: Callable[[None], Work]) -> None:
+    def __init__(self, run: Parts, take: Callable[[None], Task]) -> None:
         self._run, self._take = run, take
 
     def after_last_step(self) -> None:
@@ -43,7 +43,9 @@ class Ending:
                 raise AssertionError(f"{work} after the last step")  # noqa: TRY004 - a bug here
             run.replica.begin(work.step)
         self._agreed()
-        if shared.total < run.course.steps and (run.stopping or not (shared.ended_by or shared.ran_out)):
+        if shared.state.total < run.course.steps and (
+            run.stopping or not (shared.state.ended_by or shared.state.data_exhausted)
+        ):
             _interrupt()
 
     def left_loop(self, asked: str) -> None:
@@ -64,9 +66,7 @@ class Ending:
             run.leave(asked)
         run.slots.abandon()
         run.slots.step = run.current.index + run.current.complete
-        with shared.cv:
-            shared.away = True
-            shared.auditing.on = False  # of a slot that nobody computes there is nothing to compare
+        shared.send(ev.LoopLeft())
         run.replica.begin(run.slots.step)
         run.replica.enter(run.slots.step)
         shared.enter("finish")
@@ -83,7 +83,7 @@ class Ending:
 
     def overruled(self) -> Left | Interrupted:
         """The others' scripts have ended the run before the step that this one computes; returns what ends it too."""
-        by, step = self._run.shared.ended_by, self._run.shared.total
+        by, step = self._run.shared.state.ended_by, self._run.shared.state.total
         self._agreed()
         if self._run.stopping:
             return Interrupted("the run was stopped")
@@ -99,12 +99,12 @@ class Ending:
         run.replica.end(_WRITING)
         self._run.over = True
         run.stage = "end"
-        shared.outlet.post(
+        shared.sink.post(
             WorkerFinished(
                 worker=shared.worker,
-                incarnation=shared.incarnation,
-                generation=shared.generation,
-                step=shared.total,
+                incarnation=shared.state.incarnation,
+                generation=shared.state.generation,
+                step=shared.state.total,
                 state_hash=f"{run.replica.last_digest():016x}",
             )
         )
@@ -113,13 +113,10 @@ class Ending:
         """The others have gone on already: wait until they do without us, then the script goes on to its end."""
         run, shared = self._run, self._run.shared
         said = f"the script left its loop after step {run.slots.step - 1} here, and goes on elsewhere"
-        if not shared.leaving:
+        if not shared.state.leave_reason:
             print(f"reknit: {said}", file=sys.stderr, flush=True)  # noqa: T201 - the worker's log
             run.leave(said)
-        deadline = time.monotonic() + _HAND_OVER
-        with shared.cv:
-            while not shared.left and not shared.closed and time.monotonic() < deadline:
-                shared.cv.wait(0.25)
+        shared.wait_until(lambda: shared.state.exit_reason or shared.state.closed, _HAND_OVER)
         run.hand_over(_HAND_OVER)
         self._run.over = True
 

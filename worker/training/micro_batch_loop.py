@@ -12,14 +12,15 @@ from typing import Any
 
 from reknit.runtime.errors import UnsupportedInRingMode
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective import buffer_schema
+from reknit.worker.collective import flat_layout
+from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.collective.means import Sums
-from reknit.worker.collective.pieces import Shape
-from reknit.worker.collective.redundant_computation import Try, gradient_digest
+from reknit.worker.collective.redundant_computation import gradient_digest
 from reknit.worker.collective.step_agreement import SlotNote
 from reknit.worker.data import content_digest
 from reknit.worker.data.batches import Batches
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
 
 from .flip_bit import Chaos
 from .gradient.backward_hooks import Arrivals
@@ -42,7 +43,7 @@ class Slots:
 
     def __init__(
         self,
-        shared: Exchange,
+        shared: RingDriver,
         batches: Batches,
         flat: Flat,
         *,
@@ -100,17 +101,19 @@ class Slots:
         self._flat.check_unchanged()
         self._look(number)
         begun, copied = self._arrivals.end(scaled=said.scale != self._micro_batch)
-        buffer = self._shared.pool.take(self._shared.own_shape) if begun is None else begun
+        buffer = self._shared.pool.take(self._shared.state.slot_shape) if begun is None else begun
         self._collect(buffer, slot, said, copied)
         bad = self.samples if said.loss is not None and not math.isfinite(said.loss) else ()
-        if caught or (self._digested and self._shared.looks_at(number, slot)):
+        if caught or (self._digested and self._shared.is_audited(number, slot)):
             self._compare(number, slot, gradient_digest(self._flat.shape, buffer), caught)
         metrics = {**said.metrics, **self._measured(buffer, said)} if self._accumulation.measures else said.metrics
-        ends = number + 1 >= self._shared.total or self._batches.ends_epoch(number)
+        ends = number + 1 >= self._shared.state.total or self._batches.ends_epoch(number)
         goes_on = not ends and self._accumulation.goes_on(number)
         says = metrics, bad, self._batches.note(number, slot), goes_on
-        self._shared.put(
-            number, slot, buffer, SlotNote(slot, *says) if any(says) else None, wake=buffer.nbytes > _LARGE
+        self._shared.send(
+            ev.SlotComputed(
+                number, slot, buffer, SlotNote(slot, *says) if any(says) else None, urgent=buffer.nbytes > _LARGE
+            )
         )
         self._arrivals.handed_in()
         self.slot, self.samples = -1, ()
@@ -124,15 +127,15 @@ class Slots:
     def abandon(self) -> None:
         """The script will not come back to the slot that it was given last."""
         if self.slot >= 0:
-            self._shared.early.spoil("the script has left the loop in the middle of a micro-batch")
+            self._shared.partial_slot.invalidate("the script has left the loop in the middle of a micro-batch")
             self._flat.restore_buffers()
             self.slot, self.samples = -1, ()
 
     def leave_empty(self, number: int, slot: int) -> None:
         """The script has left the loop: the step in which this slot would be used will not be committed."""
-        buffer = self._shared.pool.take(self._shared.own_shape)
+        buffer = self._shared.pool.take(self._shared.state.slot_shape)
         buffer[:] = 0
-        self._shared.put(number, slot, buffer)
+        self._shared.send(ev.SlotComputed(number, slot, buffer))
 
     def _look(self, step: int) -> None:
         """See what the slot has trained; raises as `_follow` does."""
@@ -145,16 +148,17 @@ class Slots:
             return
         self._shape = self._flat.shape
         self._arrivals.renew()
-        shared, before = self._shared, self._shared.own_shape
-        if self._shape.holds == before.holds:
+        shared, before = self._shared, self._shared.state.slot_shape
+        if self._shape.schema == before.schema:
             return
         shape = self._shapes(self._shape)
-        with shared.cv:
-            handed_in = bool(shared.computed) and step == shared.step
-            shared.own_shape = shape
+        with shared.lock:
+            handed_in = bool(shared.state.computed) and step == shared.state.step
+            shared.send(ev.SlotShapeChanged(shape))
         if handed_in:
+            difference = flat_layout.schema_difference(shape.schema, before.schema)
             raise UnsupportedInRingMode(
-                f"the micro-batches of step {step} differ: {buffer_schema.difference(shape.holds, before.holds)}",
+                f"the micro-batches of step {step} differ: {difference}",
                 hint="what is frozen or trained, and the size of buffers that are saved, must be alike in all "
                 "micro-batches of a step",
             )
@@ -167,7 +171,7 @@ class Slots:
     def give_up(self, slot: int) -> None:
         """The script did not go on with the slot: it gets it again if it comes back to the loop."""
         self._arrivals.give_up()
-        self._shared.give_up(slot)
+        self._shared.send(ev.SlotAbandoned(slot))
 
     def end_audit(self, step: Step, number: int, slot: int) -> None:
         """The script is done with a slot of the step in flight that was computed to compare; nothing of it is used."""
@@ -188,7 +192,7 @@ class Slots:
         said = step.end_slot()
         self._flat.check_unchanged()
         self._look(number)
-        buffer = take(self._shared.own_shape)
+        buffer = take(self._shared.state.slot_shape)
         self._collect(buffer, slot, said)
         return buffer, said
 
@@ -202,7 +206,7 @@ class Slots:
             self._shared.enter("compute")
         self.samples = self._batches.samples(number, slot)  # of a stream they are known now
         # before the script changes it; one that is looked at only since somebody has died is computed again
-        self._digested = digested or self._shared.looks_at(number, slot)
+        self._digested = digested or self._shared.is_audited(number, slot)
         self._batch = content_digest.digest(batch) if self._digested else 0
         step.begin_slot(self._batches.size, self._batches.doubt)
         return batch
@@ -220,9 +224,4 @@ class Slots:
 
     def _compare(self, number: int, slot: int, gradient: int, caught: str = "") -> None:
         """Note what came of a slot that others compute too."""
-        shared = self._shared
-        asks = bool(caught) and caught not in shared.auditing.shared_errors
-        if asks:
-            shared.auditing.caught = caught
-        new = shared.auditing.new
-        shared.audited(number, Try(slot, shared.worker, self._batch, gradient, left_out=asks, new=new))
+        self._shared.send(ev.SlotAudited(number, slot, self._batch, gradient, caught))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from reknit.events import SlotNotFinite, StepNotFinite
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.collective.step_agreement import Committed
+from reknit.worker.ring.driver import RingDriver
 
 PAUSE = 1.0
 """Seconds between two events while step after step is not finite."""
@@ -15,7 +15,7 @@ PAUSE = 1.0
 class Alarm:
     """Published by the worker that owns slot 0."""
 
-    def __init__(self, shared: Exchange) -> None:
+    def __init__(self, shared: RingDriver) -> None:
         self._shared = shared
         self._steps = 0
         self._last = float("-inf")
@@ -35,7 +35,7 @@ class Alarm:
             SlotNotFinite(slot=slot, worker=owner.get(slot, ""), samples=samples)
             for slot, samples in of.settled.nonfinite
         )
-        self._shared.outlet.post(
+        self._shared.sink.post(
             StepNotFinite(
                 run=self._shared.context.run,
                 step=of.step,

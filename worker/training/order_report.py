@@ -4,26 +4,25 @@ from __future__ import annotations
 
 from reknit.events import OrderDrawn
 from reknit.worker.data.batches import Batches
-from reknit.worker.ring.ledger_queue import Pending
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.ledger_queue import LedgerQueue
 
 
 class Orders:
     """One worker's part."""
 
-    def __init__(self, shared: Exchange, batches: Batches) -> None:
+    def __init__(self, shared: RingDriver, batches: Batches) -> None:
         self._shared, self._batches = shared, batches
         self._told = (-1, 0)
-        shared.auditing.order, shared.auditing.affordable = batches.order_of, batches.auditable
 
-    def begin(self, step: int, ledger: Pending) -> None:
+    def begin(self, step: int, ledger: LedgerQueue) -> None:
         """A step begins; a new order goes to the log with the step's record."""
         drawn = self._batches.drawn(step)
         epoch = self._batches.course.epoch_of(step)
         if drawn is None or (epoch, drawn.digest) == self._told:
             return
         self._told = epoch, drawn.digest
-        ledger.drew(
+        ledger.add_order(
             step,
             OrderDrawn(
                 run=self._shared.context.run,

@@ -300,7 +300,7 @@ class Ring:
     def generation(self) -> int:
         """Number of the present world; 0 before the first."""
         run = self._session.running
-        return run.shared.generation if run is not None else 0
+        return run.shared.state.generation if run is not None else 0
 
     @property
     def lead(self) -> bool:

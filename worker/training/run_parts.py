@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,19 +13,21 @@ import torch
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import policy
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import CheckpointRestored, Member, WorkerLeaving, WorldChanged, heartbeats
+from reknit.events import CheckpointRestored, Member, WorldChanged, heartbeats
 from reknit.runtime.errors import UsageError
 from reknit.sampling.sample_order import SampleSchedule
-from reknit.worker.collective.select_transport import Choice
+from reknit.worker.collective.transport import TransportChoice
 from reknit.worker.data import script_random_generators
 from reknit.worker.data.batches import Batches, Collate
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import Left
-from reknit.worker.ring.event_sink import Outlet
-from reknit.worker.ring.heartbeat import Gauge
-from reknit.worker.ring.ring_thread import Engine
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.event_sink import EventSink
+from reknit.worker.ring.heartbeat import HeartbeatMeter
+from reknit.worker.ring.ring_thread import RingThread
 from reknit.worker.ring.step_timeline import Timeline
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring.verification import DataQueries
 from reknit.worker.state.tracked import ROUNDS, Tracked
 
 from . import untracked_state
@@ -70,7 +71,7 @@ class Parts:
         batches: Batches,
         *,
         bus: BusThread | None,  # None in a world of one
-        outlet: Outlet,
+        sink: EventSink,
         accumulation: Accumulation | None = None,  # of rounds; None: each round is a step
     ) -> None:
         self.context = context
@@ -99,14 +100,21 @@ class Parts:
             initial_weights.reject_tracked_copies(tracked)
         self._untracked = untracked_state.UntrackedVariables(seen, tracked)
         self._flat = Flat(tracked, slots=self.course.slots, cached=self.course.slots + 8)
-        transport = Choice(context.transport, [p for _, p in tracked.trained()])
-        self.shared = Exchange(context, outlet, self.course, transport.fitting(self._flat.shape))
-        self.shared.samples, batches.owned = batches.samples, self.shared.slots_of
-        self._gauge = Gauge(self.shared, self.course)
+        transport = TransportChoice(context.transport, [p for _, p in tracked.trained()])
+        self.shared = RingDriver(
+            context,
+            sink,
+            self.course,
+            transport.buffer_shape(self._flat.shape),
+            data=DataQueries(self.course.used, batches.samples, batches.order_of, batches.auditable, self._generators),
+            loss_of=lambda result: summary(result.shape, result.buffer).loss,
+        )
+        batches.owned = self.shared.state.slots_of
+        self._gauge = HeartbeatMeter(self.shared, self.course)
         self._alarm = Alarm(self.shared)
         self._orders = Orders(self.shared, batches)
         self._registration = Registration(self.shared, tracked, batches, bus, self.accumulation.terms)
-        overlap = context.overlap and bus is not None and transport.name == "tcp"
+        overlap = context.overlap and bus is not None and transport.supports_overlap
         self._arrivals = Arrivals(self._flat, self.shared, say, enabled=overlap)
         self._chaos = Chaos(context.worker, tracked, allowed=context.chaos)
         self.replica = Replica(
@@ -117,7 +125,7 @@ class Parts:
             chaos=self._chaos,
             say=self._say_once,
             script=self._script_bytes,
-            ledger=lambda: self._engine.ledger,
+            ledger=lambda: self.shared.ledger,
             restored=self._restored,
         )
         self.slots = Slots(
@@ -127,30 +135,22 @@ class Parts:
             arrivals=self._arrivals,
             chaos=self._chaos,
             accumulation=self.accumulation,
-            shapes=transport.fitting,
+            shapes=transport.buffer_shape,
         )
         self.timeline = Timeline(
-            outlet.step, [x for x in tracked.others.values() if isinstance(x, torch.optim.Optimizer)]
+            sink.step, [x for x in tracked.others.values() if isinstance(x, torch.optim.Optimizer)]
         )
         self.check = LoopCheck(tracked, self._flat, strangers)  # finds what would train something else
-        self._engine = Engine(
+        self._engine = RingThread(
             self.shared,
-            register=self._register,
-            loss_of=lambda result: summary(result.shape, result.buffer).loss,
-            ready=self.replica.saving.ready,
-            transport=transport.make(self.shared.moved),
-            chance=lambda: [
-                name
-                for name, _ in script_random_generators.find(
-                    {"the dataset": batches.dataset, "the script": sys.modules.get("__main__"), **tracked.modules}
-                )
-            ],
+            transport=transport.create(self.shared.interrupted),
+            prepare_copy=self.replica.saving.ready,
+            find_checkpoint=self.replica.origin.restorable,
         )
         self.evaluations = Evaluations(self.shared, tracked, self.course.seed, run_is=self, bus=bus)
         # who reads weights from a file has others than those that all have built
-        self._engine.caller.fresh_digest = 0 if context.init_from else self.replica.digest() or 1
-        self._engine.caller.look_for_saved = self.replica.origin.restorable
-        self._engine.caller.restorable = self.replica.origin.restorable()
+        digest = 0 if context.init_from else self.replica.digest() or 1
+        self.shared.send(ev.Initialized(digest, self.replica.origin.restorable()))
         self.hearing = JobEventListener(
             self.shared, self._engine, self.replica.saving, self._chaos
         )  # what was heard of the job
@@ -158,7 +158,7 @@ class Parts:
     def go_on_from(self, done: int) -> None:
         """The script has loaded a state of its own, with so many steps: before `start`."""
         self.replica.origin.done = done
-        self._engine.caller.restorable = max(self._engine.caller.restorable, done)
+        self.shared.send(ev.ResumeStepDeclared(done))
 
     def start(self) -> None:
         """Start the engine, and register with the job (or be a world of one)."""
@@ -224,7 +224,7 @@ class Parts:
                 hint="call it in the loop over the steps, or after it: before it a joiner has other weights",
             )
         return Place(
-            self.stage, self.shared.total if self.stage == "end" else self.replica.position, self.replica.chain
+            self.stage, self.shared.state.total if self.stage == "end" else self.replica.position, self.replica.chain
         )
 
     def world(self) -> tuple[int, tuple[str, ...]]:
@@ -245,16 +245,16 @@ class Parts:
     @property
     def stopping(self) -> bool:
         """The whole run was asked to stop."""
-        return self._engine.parting.stopping
+        return self.shared.state.stopping
 
     def hand_over(self, seconds: float) -> None:
         """What was begun is sent, the ledger is stored, as far as can be in so many seconds."""
-        self._engine.parting.hand_over(seconds)
+        self._engine.hand_over(seconds)
 
     def raise_if_over(self) -> None:
         """Raise what ended the engine, or `Left` if this worker is out of the run for good."""
-        with self.shared.cv:
-            error, left = self.shared.error, self.shared.left
+        with self.shared.lock:
+            error, left = self.shared.state.error, self.shared.state.exit_reason
         if error is not None:
             raise error
         if left:
@@ -274,20 +274,12 @@ class Parts:
 
     def leave(self, reason: str) -> None:
         """Ask to be planned out; the loop ends at a step boundary with `Left`."""
-        shared = self.shared
-        with shared.cv:
-            if shared.leaving:
-                return
-            now = time.monotonic()
-            shared.leaving = reason
-            shared.last_save.wish(now, shared.step)
-            unsaved = shared.whole and shared.last_save.due(now, shared.step)
-            if shared.generation == 0:
-                shared.left = reason
-            shared.cv.notify_all()
-        shared.outlet.post(
-            WorkerLeaving(worker=shared.worker, incarnation=shared.incarnation, reason=reason, unsaved=unsaved)
-        )
+        self.shared.send(ev.LeaveRequested(reason))
+
+    def _generators(self) -> list[str]:
+        """Return the names of the script's own random number generators."""
+        roots = {"the dataset": self.batches.dataset, "the script": sys.modules.get("__main__")}
+        return [name for name, _ in script_random_generators.find({**roots, **self._tracked.modules})]
 
     def _register(self, held: int) -> None:
         listener = self._engine.listener
@@ -313,7 +305,7 @@ class Parts:
     def _beat(self) -> None:
         self._beats += 1
         if self._bus is not None and self._beats % heartbeats.one_in(len(self.hearing.members)) == 0:
-            self._bus.beat(self.context.job, self._gauge.pulse())
+            self._bus.beat(self.context.job, self._gauge.heartbeat())
 
 
 def drain_soon(run: Parts, reason: str) -> None:

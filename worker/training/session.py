@@ -14,9 +14,8 @@ from reknit.runtime import telemetry
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Batches
 from reknit.worker.process.failure import Left, failure
-from reknit.worker.ring.bus_event_sink import BusOutlet
-from reknit.worker.ring.event_sink import Outlet
-from reknit.worker.ring.majority_vote import Diverged
+from reknit.worker.ring.event_sink import BusEventSink, EventSink
+from reknit.worker.ring.verification import Diverged
 from reknit.worker.state.tracked import Merge, Tracked
 
 from . import current_session
@@ -68,7 +67,7 @@ class Session:
         self.give_back: Callable[[], None] | None = None  # says that the last such loop was left
         self._told: BaseException | None = None
         self.bus: BusThread | None = None  # None in a world of one
-        self._outlet: Outlet = Outlet()
+        self._sink: EventSink = EventSink()
         if context is not None:
             began = time.time_ns()
             telemetry.setup(
@@ -82,7 +81,7 @@ class Session:
             telemetry.add(context.trace, "worker.start", context.asked_at or began, began)
             self.bus = BusThread(context.endpoint, context.worker)
             self.bus.start(timeout=_BROKER_PATIENCE)
-            self._outlet = BusOutlet(self.bus, context, since=began)
+            self._sink = BusEventSink(self.bus, context, join_start=began)
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -94,7 +93,7 @@ class Session:
     @property
     def lead(self) -> str:
         """The first of them; where scripts have ended the run by a `break`, the first of those that did."""
-        by = self.running.shared.ended_by if self.running is not None else frozenset()
+        by = self.running.shared.state.ended_by if self.running is not None else frozenset()
         return next((worker for worker in self.members if not by or worker in by), "")
 
     @property
@@ -134,7 +133,7 @@ class Session:
         self.running = Run(
             *(self.context, self.tracked, batches),
             bus=self.bus,
-            outlet=self._outlet,
+            sink=self._sink,
             accumulation=accumulation,
         )
         current_session.begin_training()
@@ -155,11 +154,11 @@ class Session:
         else:
             if isinstance(error, Diverged):  # nobody knows since when: only a checkpoint was compared as a whole
                 run.replica.saving.recent.clear()
-            me, at = run.shared.incarnation, run.slots
+            me, at = run.shared.state.incarnation, run.slots
             event = failure(
                 error, worker=self.context.worker, incarnation=me, step=at.step, slot=at.slot, samples=at.samples
             )
-        self._outlet.post(event)
+        self._sink.post(event)
 
     def drain(self, reason: str) -> None:
         """Leave at the next step boundary; may be called in a signal handler.
@@ -192,8 +191,8 @@ class Session:
                 current_session.release()
         if self.give_back is not None:
             self.give_back()
-        if isinstance(self._outlet, BusOutlet):
-            self._outlet.close()
+        if isinstance(self._sink, BusEventSink):
+            self._sink.close()
         if failed and self.bus is not None:
             return
         current_session.become(None)

@@ -1,6 +1,6 @@
 """The main thread's side of a run: the loop of the script, and in it what is to be done next.
 
-One `Run` a session, made by `ring.steps(...)`. What it is told to do comes from `next_task.take`; `Slots` has slots
+One `Run` a session, made by `ring.steps(...)`. Its tasks come from `RingDriver.next_task`; `Slots` has slots
 computed, `Replica` is the state that results are applied to, `JobEventListener` (bus thread) what the job says.
 """
 
@@ -16,20 +16,20 @@ from reknit.runtime.errors import UsageError
 from reknit.worker.data import script_random_generators
 from reknit.worker.process import script_misuse, sigterm
 from reknit.worker.process.failure import Left
-from reknit.worker.ring import next_task
-from reknit.worker.ring.copy_requests import StateCopy
+from reknit.worker.ring import events as ev
 from reknit.worker.ring.tasks import (
     Apply,
     Audit,
     Begin,
-    ComeBack,
     Compute,
     Copy,
     Done,
     Leave,
     Load,
+    Rejoin,
     Restore,
     Result,
+    StateCopy,
     Verify,
 )
 from reknit.worker.state.optimizer_metadata import added_already
@@ -67,10 +67,11 @@ class Run(Parts):
         if not isinstance(entered, Begin):
             raise AssertionError(f"a run begins with {entered}")  # noqa: TRY004 - a bug here, not a wrong argument
         slots = self.slots
-        slots.step = shared.since = entered.step
+        slots.step = entered.step
+        shared.send(ev.LoopEntered(entered.step))
         self._untracked.resumed(entered.step)
         looks, steps_done = 2, 0
-        while slots.step < shared.total:
+        while slots.step < shared.state.total:
             sigterm.keep()
             if is_check_due(steps_done):
                 self._untracked.check(_script_variables())
@@ -100,7 +101,7 @@ class Run(Parts):
     def begin_data(self) -> None:
         """Seed for the step that begins, and have its epoch's order drawn if that is not known."""
         self.batches.begin(self.slots.step - self.accumulation.done)
-        self._orders.begin(self.slots.step, self._engine.ledger)
+        self._orders.begin(self.slots.step, self.shared.ledger)
 
     def _changed_variables(self) -> str:
         """Return the names of the untracked variables that have changed, for a message about a disagreement."""
@@ -170,10 +171,10 @@ class Run(Parts):
                 )
         self.slots.end(step, number, slot, caught=caught)
         seconds = time.monotonic() - began
-        self._gauge.slot_took(seconds)
+        self._gauge.record_slot(seconds)
         if orphan:
-            trace = self._engine.report.trace
-            self.shared.outlet.span("step.recompute", began, began + seconds, trace, step=number, slot=slot)
+            trace = self.shared.state.trace
+            self.shared.sink.span("step.recompute", began, began + seconds, trace, step=number, slot=slot)
 
     def _hand_out(self, step: Step, number: int, slot: int, *, again: bool = False) -> Generator[Any]:
         """The script computes a slot that is ours."""
@@ -200,7 +201,7 @@ class Run(Parts):
     def _jump(self, step: Step, number: int) -> None:
         """A state was received: that before another step, or before this one."""
         if number != step.index:  # the script has not gone through the steps between
-            self.shared.since = number
+            self.shared.send(ev.LoopEntered(number))
         step.index = number
 
     def _apply(self, step: Step, number: int, result: Result) -> None:
@@ -211,7 +212,7 @@ class Run(Parts):
         summary = self.replica.apply(number, result, rounds.gradients if rounds.terms else None)
         rounds.add(settled, self.batches.count(number))
         self.batches.settle(number)
-        self._gauge.committed(self.batches.count(number), summary.loss)
+        self._gauge.record_step(self.batches.count(number), summary.loss)
         self._alarm.committed(result.of, summary.loss)
         self.done = number + 1
         if settled.goes_on:
@@ -232,25 +233,25 @@ class Run(Parts):
         """Restore the position in the data that came with the state before `step`."""
         self._untracked.resumed(step, take_position(self.batches, sent, step))
         if self.batches.over():
-            self.shared.run_out(step)
+            self.shared.send(ev.DataExhausted(step))
 
     def take(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
         """Next work for the loop; copies, loads and restores are done on the way. `Begin`: the state is that step's."""
         shared = self.shared
         while True:
-            match next_task.take(shared):
+            match shared.next_task():
                 case Leave(reason):
                     self.over = True
                     raise Left(reason)
-                case ComeBack():
-                    if shared.whole:
+                case Rejoin(last_step, has_state):
+                    if has_state:
                         self.replica.left_behind()
-                    self._engine.come_back()
+                    self._register(last_step)
                 case Restore():
-                    self.replica.restore(self._engine.ledger)
+                    self.replica.restore(self.shared.ledger)
                     self._take_data(self.replica.origin.script, self.replica.position)
                 case Load(copy):
-                    self.replica.load(copy, self._engine.ledger, self._changed_variables())
+                    self.replica.load(copy, self.shared.ledger, self._changed_variables())
                     self._take_data(copy.script, copy.step)
                     if step is not None:
                         self.replica.begin(copy.step)
@@ -258,7 +259,7 @@ class Run(Parts):
                         self._brought = copy
                     return Begin(copy.step)
                 case Copy(number):
-                    self.replica.copy_for_learners(number, self._engine.ledger, self._script_bytes)
+                    self.replica.copy_for_learners(number, self.shared.ledger, self._script_bytes)
                 case Verify(number):
                     self.replica.verify(number)
                 case Compute() | Audit() | Apply() | Begin() | Done() as work:

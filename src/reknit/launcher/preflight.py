@@ -114,7 +114,7 @@ async def check_transport(name: str, node: str) -> None:
         sys.executable,
         "-P",
         "-m",
-        "reknit.worker.collective.select_transport",
+        "reknit.worker.collective.transport",
         name,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,

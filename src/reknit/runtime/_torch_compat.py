@@ -145,6 +145,30 @@ def default_group_timeout() -> datetime.timedelta | None:
     return max(filter(None, timeouts), default=None)
 
 
+# ------------------------------------------------------------------------------------------------------------ Backends
+
+
+def batch_send_recv(
+    backend: Any, out: Sequence[torch.Tensor], destination: int, into: Sequence[torch.Tensor], source: int
+) -> Callable[[], None]:
+    """Start several sends and receives at once, and return a function that waits for them.
+
+    This does what ``torch.distributed.batch_isend_irecv`` does, for a backend that is not registered as a group.
+    """
+    backend._start_coalescing()
+    for tensor in out:
+        backend.send([tensor], destination, 0)
+    for tensor in into:
+        backend.recv([tensor], source, 0)
+    wait: Callable[[], None] = backend._end_coalescing().synchronize
+    return wait
+
+
+def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
+    """Set the timeout in the options of a backend, as ``init_process_group`` does."""
+    options._timeout = timeout
+
+
 def _is_tested() -> bool:
     return tuple(int(part) for part in sys.modules["torch"].__version__.split(".")[:2]) in TESTED_VERSIONS
 

@@ -33,7 +33,7 @@ def test_nccl_without_a_gpu_begins_nothing(place: Place) -> None:
 @pytest.mark.usefixtures("without_gpu")
 def test_what_a_machine_has_is_told_by_the_exit_status() -> None:
     def ask(name: str) -> tuple[int, str]:
-        command = [sys.executable, "-m", "reknit.worker.collective.select_transport", name]
+        command = [sys.executable, "-m", "reknit.worker.collective.transport", name]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         return done.returncode, done.stdout
 

@@ -171,7 +171,7 @@ def in_place_of(rings: Rings, name: str, address: str, names: str) -> None:
     rings.newest = WorldChanged(generation=rings.generation, run="run", status="running", members=members)
     for n in names:
         if n != name:
-            rings.workers[n].engine.on_world(rings.newest)
+            rings.workers[n].ring_thread.on_world(rings.newest)
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
@@ -194,7 +194,7 @@ def test_a_stranger_in_a_members_place_is_reported_and_holds_nobody_up(
         in_place_of(rings, name, mute.address, names)
 
         def reports() -> list[RingBroken]:
-            events = rings.workers[before].outlet.events
+            events = rings.workers[before].sink.events
             return [e for e in events if isinstance(e, RingBroken) and e.generation == rings.generation]
 
         wait_until(lambda: bool(reports()), what="the one before it says so")
@@ -207,7 +207,7 @@ def test_a_stranger_in_a_members_place_is_reported_and_holds_nobody_up(
         began = time.monotonic()
         rings.world(rest)
         gate.set()
-        wait_until(lambda: all(rings.workers[n].shared.generation == rings.generation for n in rest))
+        wait_until(lambda: all(rings.workers[n].driver.state.generation == rings.generation for n in rest))
         record("a stranger in a member's place, next world linked", time.monotonic() - began, level="in one process")
         assert len(set(rings.finish(rest))) == 1
     finally:

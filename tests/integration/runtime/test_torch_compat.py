@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -63,3 +65,18 @@ def test_process_group_functions() -> None:
         assert _torch_compat.oldest_pending_collective() is None
     finally:
         dist.destroy_process_group()
+
+
+def test_backend_functions() -> None:
+    """Only NCCL implements coalescing, so without a GPU this can only check that the methods exist."""
+    backend = torch._C._distributed_c10d.Backend
+    assert all(hasattr(backend, name) for name in ("_start_coalescing", "_end_coalescing", "send", "recv"))
+    assert hasattr(dist.Work, "synchronize")
+    options = dist.ProcessGroupGloo._Options()
+    _torch_compat.set_backend_timeout(options, datetime.timedelta(seconds=7))
+    assert dist.ProcessGroupGloo(dist.HashStore(), 0, 1, _with_loopback(options)).options._timeout.seconds == 7
+
+
+def _with_loopback(options: object) -> object:
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+    return options

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 
 from reknit.events import Range
-from reknit.worker.ring.recovery_decision import Entry
-from reknit.worker.ring.save_before_leave import LastSave
+from reknit.worker.ring.checkpoint_timing import CheckpointPolicy, LeaveCheckpoint
+from reknit.worker.ring.recovery import Report
 
 GRACE = 30.0
 """Seconds from SIGTERM to SIGKILL."""
@@ -35,7 +35,7 @@ class Process:
         self.leaving = ""
         self.stays_until = 0.0
         self.stopping = False
-        self.last_save = LastSave(saves=True, grace=GRACE)
+        self.last_save = LeaveCheckpoint(CheckpointPolicy(enabled=True, grace=GRACE))
         self.asked, self.asked_from = "", 0
         self.settled: set[str] = set()
         self.taken, self.taken_at = "", -1
@@ -48,9 +48,9 @@ class Process:
     def life(self) -> tuple[str, int]:
         return self.name, self.incarnation
 
-    def entry(self, restorable: int) -> Entry:
+    def entry(self, restorable: int) -> Report:
         whole = self.whole
-        return Entry(
+        return Report(
             worker=self.name,
             incarnation=self.incarnation,
             role="active",

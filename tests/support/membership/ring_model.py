@@ -29,8 +29,8 @@ from reknit.events import (
 )
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests, merge, relieved
-from reknit.worker.ring import early_stop, recovery_decision
-from reknit.worker.ring.agreement_input import LAST_CHECKPOINT
+from reknit.worker.ring import recovery
+from reknit.worker.ring.protocol import LAST_CHECKPOINT_TIMEOUT
 from reknit.worker.training.checkpoint.main_thread_copies import HEIRS
 from support.membership.fake_cluster import Town
 from support.membership.process_model import Copy, Process
@@ -95,11 +95,11 @@ class Workers(Town):
 
     def _hear(self, process: Process, event: Any) -> None:
         if not isinstance(event, JobStopAsked):
-            process.last_save.hear(event)
+            process.last_save.observe(event)
         match event:
             case JobStopAsked():
                 process.stopping = True
-                process.stays_until = self.now + (0.0 if event.at_once else LAST_CHECKPOINT)
+                process.stays_until = self.now + (0.0 if event.at_once else LAST_CHECKPOINT_TIMEOUT)
                 self._leave(process)
             case CheckpointRequested() if event.reassigned:
                 copy = process.held.get(event.checkpoint)
@@ -124,8 +124,8 @@ class Workers(Town):
         if process.gone or process.leaving:
             return
         process.leaving = "asked"
-        process.last_save.wish(self.now, process.step)
-        unsaved = process.whole and process.last_save.due(self.now, process.step)
+        process.last_save.leave_requested(self.now, process.step)
+        unsaved = process.whole and process.last_save.is_due(self.now, process.step)
         if process.name in self.bodies and self.bodies[process.name].incarnation == process.incarnation:
             self._says(process, WorkerLeaving(worker=process.name, incarnation=process.incarnation, unsaved=unsaved))
 
@@ -191,15 +191,17 @@ class Workers(Town):
             return
         last, first = process.last, not process.out_of_loop
         own = last_checkpoint_id(process.run, last.step, last.generation) if last is not None else ""
-        lost = process.last_save.saved < process.total and process.last_save.given_up(process.taken)
+        lost = process.last_save.saved < process.total and process.last_save.was_cancelled(process.taken)
         again = lost and process.taken != own
         process.out_of_loop = True
         if last is not None and last.step == process.total and (again or process.taken_at != process.total):
             process.taken, process.taken_at, process.copied = own, last.step, dataclasses.replace(last, checkpoint=own)
         if first or again:
             self._compared(process)
-            process.last_save.end(self.now, process.total, process.taken)
-        waits = process.taken_at == process.total > process.last_save.saved and process.last_save.left(self.now) > 0
+            process.last_save.run_finished(self.now, process.total, process.taken)
+        waits = (
+            process.taken_at == process.total > process.last_save.saved and process.last_save.remaining(self.now) > 0
+        )
         if waits or process.writing:
             self.later(0.02, lambda: self._end(process))
             return
@@ -258,7 +260,7 @@ class Workers(Town):
 
     def _is_needed(self, process: Process) -> bool:
         """As `Standing`."""
-        unsaved = process.whole and process.last_save.due(self.now, process.step)
+        unsaved = process.whole and process.last_save.is_due(self.now, process.step)
         return self.world.status == "running" or unsaved
 
     def _call(self, world: WorldChanged, ring: list[Process]) -> None:
@@ -266,7 +268,7 @@ class Workers(Town):
         self._linked = world.generation
         restorable = self._restorable()
         while True:
-            decision = recovery_decision.decide([p.entry(restorable) for p in ring], SLOTS, world.generation)
+            decision = recovery.plan_recovery([p.entry(restorable) for p in ring], SLOTS, world.generation)
             if not decision.leader:
                 break
             leader = next(p for p in ring if p.name == decision.leader)
@@ -280,7 +282,7 @@ class Workers(Town):
                 self._restored(leader, world, kept=kept)
         self._leavers = frozenset(p.name for p in ring if p.leaving)
         for process in ring:
-            process.whole = process.name in decision.current
+            process.whole = process.name in decision.up_to_date
             if process.whole:
                 process.step, process.owners = decision.step, decision.owners
             else:
@@ -322,14 +324,14 @@ class Workers(Town):
             wishes = mine if wishes is None else merge(wishes, mine)
         assert wishes is not None
         current = [p.name for p in ring if p.whole]
-        settled = early_stop.settle(
+        settled = recovery.settle_step(
             wishes,
             owners,
             SLOTS,
             generation=world.generation,
             ring=[p.name for p in ring],
             current=current,
-            short=short,
+            too_few=short,
         )
         self.furthest = step + 1
         self._pending.append(step)
@@ -352,10 +354,10 @@ class Workers(Town):
         return StepRequests(
             leaving=self._leavers | (frozenset({process.name}) if leaves else frozenset()),
             checkpoint=process.asked if process.step + 1 >= process.asked_from else "",
-            fed=fed and not process.last_save.hurries(self.now),
+            fed=fed and not process.last_save.is_urgent(self.now),
             stopping=process.stopping,
-            unsaved=not process.stopping and process.last_save.due(self.now, process.step + 1),
-            unwritten=not process.stopping and process.last_save.unwritten(self.now),
+            unsaved=not process.stopping and process.last_save.is_due(self.now, process.step + 1),
+            unwritten=not process.stopping and process.last_save.is_unwritten(self.now),
         )
 
     def _commit(self, process: Process, settled: Settled, copy: Copy) -> None:
@@ -373,7 +375,7 @@ class Workers(Town):
         if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:
             return
         stay = [m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers]
-        stays = short(stay) and process.last_save.unwritten(self.now)
+        stays = short(stay) and process.last_save.is_unwritten(self.now)
         if relieved(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
             self._says(process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True))

@@ -191,7 +191,7 @@ class Scene:
             workers = self.rings.workers
             # who had finished before it heard of this world takes no part in it
             now = self.rings.generation
-            left = {n for n in self._members if workers[n].outcome and workers[n].shared.generation < now}
+            left = {n for n in self._members if workers[n].outcome and workers[n].driver.state.generation < now}
             gone = {n for n in self._members if workers[n].outcome == "killed"} | left
             broken = bool(gone) or self._broken() or bool(self.silent & set(self._members))
             if not broken:
@@ -209,7 +209,7 @@ class Scene:
         return any(
             type(e).__name__ == "RingBroken" and e.generation == self.rings.generation
             for n in self._members
-            for e in list(self.rings.workers[n].outlet.events)
+            for e in list(self.rings.workers[n].sink.events)
         )
 
     def _again(self) -> None:
@@ -256,9 +256,9 @@ class Scene:
                     raise worker.error
             if self.broke and len(self.mended) < len(self.broke):
                 here = [self.rings.workers[n] for n in self._members if n not in self.dead | self.silent]
-                after = max((w.shared.step for w in here), default=0)
-                step = max(step, min((w.shared.step for w in here), default=0))
-                if here and min(w.shared.step for w in here) > self.broke[len(self.mended)][0].step and after:
+                after = max((w.driver.state.step for w in here), default=0)
+                step = max(step, min((w.driver.state.step for w in here), default=0))
+                if here and min(w.driver.state.step for w in here) > self.broke[len(self.mended)][0].step and after:
                     self.mended.append(time.monotonic() - self.broke[len(self.mended)][1])
             if time.monotonic() > deadline:
                 raise AssertionError("not over in time")
@@ -288,7 +288,7 @@ class Scene:
     def _check_ledger(self) -> None:
         steps: dict[int, Any] = {}
         for worker in self.rings.workers.values():
-            for entry in worker.outlet.records:
+            for entry in worker.sink.records:
                 for step in range(entry.first, entry.last + 1):
                     assert covers(entry.ranges, SLOTS), f"step {step} without all slots: {entry.ranges}"
                     before = steps.setdefault(step, entry.ranges)

@@ -14,18 +14,16 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from reknit.events import Member, Range, WorldChanged
-from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.collective import flat_layout
+from reknit.worker.collective.flat_layout import Section, Shape
+from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.links.listener import Listener
-from reknit.worker.ring import hash_chain, next_task
-from reknit.worker.ring.copy_requests import StateCopy
-from reknit.worker.ring.joining.candidate import Candidate
-from reknit.worker.ring.joining.result_backlog_limit import Limit
-from reknit.worker.ring.joining.result_stream import CatchUpServer
-from reknit.worker.ring.joining.state_server import StateServer
-from reknit.worker.ring.tasks import Apply, Begin, Copy, Load, Result
-from support.ring.exchange import SECRET, exchange
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.joining.catch_up_client import CatchUpClient
+from reknit.worker.ring.joining.catch_up_server import BacklogLimit, CatchUpServer
+from reknit.worker.ring.joining.state_transfer import StateServer
+from reknit.worker.ring.tasks import Apply, Begin, Copy, Load, Result, StateCopy
+from support.ring.exchange import SECRET, exchange, intercept
 from support.ring.rings import wait_until
 
 TOTAL = 1_000_000
@@ -61,7 +59,7 @@ class Truth:
         with self._lock:
             while len(self.chains) <= step:
                 result = self.result(len(self.chains) - 1)
-                self.chains.append(hash_chain.follow(self.chains[-1], result.view(np.uint8)))
+                self.chains.append(flat_layout.rolling_hash(self.chains[-1], result.view(np.uint8)))
                 self._weights = self.apply(self._weights, result)
                 self.digests.append(digest(self._weights))
 
@@ -90,7 +88,7 @@ class Script:
         self.truth = truth
         self.pace = pace
         self.weights = truth.fresh() if weights is None else weights
-        self.shared = exchange(name, truth.shape, total=TOTAL)
+        self.driver = exchange(name, truth.shape, total=TOTAL)
         self.applied: list[int] = []
         self.loads: list[int] = []
         self.copied: list[int] = []
@@ -103,23 +101,23 @@ class Script:
     def _main(self) -> None:
         try:
             while True:
-                self._do(next_task.take(self.shared))
+                self._do(self.driver.next_task())
         except SystemExit:
             return
         except BaseException as error:  # noqa: BLE001 - the test reads it
             self.error = error
 
     def _do(self, work: object) -> None:
-        shared = self.shared
+        driver = self.driver
         match work:
             case Begin(step):
-                shared.begin(step)
+                driver.send(ev.StepStarted(step))
             case Load(copy):
                 self.weights = np.frombuffer(bytes(copy.memory), np.float32).copy()
                 self.loads.append(copy.step)
                 self._check(copy.step)
-                shared.loaded(copy.step)
-                shared.begin(copy.step)
+                driver.send(ev.StateLoaded(copy.step))
+                driver.send(ev.StepStarted(copy.step))
             case Apply(step, result):
                 self.gate.wait()
                 if self.pace:
@@ -127,18 +125,18 @@ class Script:
                 self.weights = self.truth.apply(self.weights, result.buffer.view(np.float32))
                 self.applied.append(step)
                 self._check(step + 1)
-                shared.begin(step + 1)
+                driver.send(ev.StepStarted(step + 1))
             case Copy(step):
                 self._copy(step)
             case _:
                 raise AssertionError(work)
 
     def _copy(self, step: int) -> None:
-        shared = self.shared
-        shared.copies.begin(step)
+        driver = self.driver
+        driver.send(ev.CopyStarted(step))
         self.copied.append(step)
         copy = StateCopy(step, self.truth.chains[step], b"layout", memoryview(self.weights.tobytes()), b"ledger")
-        shared.copies.answer(self.spoil(copy))
+        driver.send(ev.CopyFinished(self.spoil(copy)))
 
     def _check(self, step: int) -> None:
         self.truth.until(step)
@@ -147,9 +145,8 @@ class Script:
 
     def stop(self) -> None:
         self.gate.set()
-        with self.shared.cv:
-            self.shared.closed = True
-        self.shared.fail(SystemExit())
+        self.driver.send(ev.Closed())
+        self.driver.send(ev.Failed(SystemExit()))
         if self.thread.ident is not None:
             self.thread.join(10)
 
@@ -158,16 +155,14 @@ class PretendMember(Script):
     """A member: what `Run.complete` gives it, it applies, feeds and teaches."""
 
     def __init__(
-        self, name: str, truth: Truth, *, pace: float = 0.0, limit: Limit | None = None, start: int = 0
+        self, name: str, truth: Truth, *, pace: float = 0.0, limit: BacklogLimit | None = None, start: int = 0
     ) -> None:
         super().__init__(name, truth, pace=pace, weights=truth.before(start))
         truth.until(start)
-        self.shared.step = self.shared.ready_at = start
-        self.shared.chain = truth.chains[start]
-        self.shared.current = self.shared.whole = True
-        self.shared.phase = "compute"
-        self.feeder = CatchUpServer(self.shared, limit=limit or Limit(1 << 30))
-        self.teacher = StateServer(self.shared)
+        self.driver.send(ev.StateRestored(start, truth.chains[start]))
+        self.driver.enter("compute")
+        self.feeder = CatchUpServer(self.driver, limit=limit or BacklogLimit(1 << 30))
+        self.teacher = StateServer(self.driver)
         self.listener = Listener("job", name, SECRET, "127.0.0.1", self._arrived)
         self.thread.start()
 
@@ -180,15 +175,15 @@ class PretendMember(Script):
         return Member(worker=self.name, incarnation=1, node=self.name, pid=0, address=self.listener.address)
 
     def complete(self, step: int) -> None:
-        buffer = self.shared.pool.take()
+        buffer = self.driver.pool.take()
         buffer[:] = self.truth.result(step).view(np.uint8)
         result = Result(buffer, self.truth.committed(step), self.truth.shape)
-        self.shared.complete(result)
+        self.driver.send(ev.CatchUpResultReceived(result))
         self.feeder.committed(result)
 
     def wait_for(self, step: int) -> None:
         """Wait until the script has applied everything before `step`."""
-        wait_until(lambda: self.shared.main_step == step or self.error or self.shared.closed)
+        wait_until(lambda: self.driver.state.training_step == step or self.error or self.driver.state.closed)
         assert self.error is None, self.error
 
     def close(self) -> None:
@@ -201,24 +196,22 @@ class PretendMember(Script):
 class PretendCandidate(Script):
     """A candidate and its script."""
 
-    def __init__(self, name: str, truth: Truth, *, pace: float = 0.0, limit: Limit | None = None) -> None:
+    def __init__(self, name: str, truth: Truth, *, pace: float = 0.0, limit: BacklogLimit | None = None) -> None:
         super().__init__(name, truth, pace=pace, weights=np.zeros(truth.floats, np.float32))
         self.fed: list[int] = []
-        self.candidate = Candidate(self.shared, anew=self._anew, fed=self._fed, limit=limit or Limit(1 << 30))
+        self.candidate = CatchUpClient(self.driver, limit=limit or BacklogLimit(1 << 30))
+        intercept(self.driver, ev.CatchUpResultReceived, lambda event: self.fed.append(event.result.of.step))
         self.thread.start()
-
-    def _anew(self, step: int, chain: int) -> None:
-        self.shared.start_learning(step, (), chain)
-
-    def _fed(self, result: Result) -> None:
-        self.fed.append(result.of.step)
-        self.shared.complete(result)
 
     @property
     def at(self) -> int:
         """Step its script is at; -1 before it has the state."""
-        with self.shared.cv:
-            return -1 if self.shared.learning or self.shared.main_step is None else self.shared.main_step
+        with self.driver.lock:
+            return (
+                -1
+                if self.driver.state.syncing or self.driver.state.training_step is None
+                else self.driver.state.training_step
+            )
 
     @property
     def failures(self) -> list[str]:
@@ -232,7 +225,7 @@ class PretendCandidate(Script):
 class Course:
     """Members in lockstep. `go` makes them run on a thread, `halt` stops them between two steps."""
 
-    def __init__(self, names: Sequence[str], truth: Truth | None = None, *, limit: Limit | None = None) -> None:
+    def __init__(self, names: Sequence[str], truth: Truth | None = None, *, limit: BacklogLimit | None = None) -> None:
         self.truth = truth or Truth()
         self.members = {name: PretendMember(name, self.truth, limit=limit) for name in names}
         self.candidates: list[PretendCandidate] = []
@@ -264,7 +257,7 @@ class Course:
 
     def _say(self, phase: str) -> None:
         for member in list(self.members.values()):
-            member.shared.phase = phase
+            member.driver.enter(phase)
 
     def go(self, pace: float = 0.0) -> None:
         self._running = True
@@ -321,7 +314,7 @@ class Course:
     ) -> bool:
         """The candidate waits for the end of its feed, as its engine does."""
         members = [m.member for m in self.members.values()]
-        return candidate.candidate.wait_end(members, generation or self.generation, moved)
+        return candidate.candidate.wait_for_end(members, generation or self.generation, moved)
 
     def caught_up(self, candidate: PretendCandidate) -> None:
         """Wait until the candidate is where the members are now, with their weights."""

@@ -39,7 +39,7 @@ class Healing:
 
     def told(self, kind: type) -> list[Any]:
         workers = list(self.rings.workers.values())
-        return [event for worker in workers for event in list(worker.outlet.events) if isinstance(event, kind)]
+        return [event for worker in workers for event in list(worker.sink.events) if isinstance(event, kind)]
 
     def finish(self) -> list[str]:
         return self.rings.finish(self.names)
@@ -81,7 +81,7 @@ def spoil(worker: PretendWorker, when: str, step: int, *, what: str = "weights")
             worker.weights = worker.weights.copy()  # torch's memory is its own; here an older array may be shared
             worker.weights.view(np.uint32)[worker.weights.size // 2] ^= 1 << 20
         else:
-            worker.shared.results[at].buffer[43] ^= 1
+            worker.driver.state.results[at].buffer[43] ^= 1
 
     worker.meddle = meddle
     return done

@@ -13,25 +13,24 @@ import numpy as np
 import torch
 
 from reknit.events import Event, Member, StepsCommitted, WorldChanged
-from reknit.worker.collective.group_transport import GroupTransport
-from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.process_group import Make
-from reknit.worker.collective.redundant_computation import Try
-from reknit.worker.ring import next_task
-from reknit.worker.ring.copy_requests import StateCopy
-from reknit.worker.ring.event_sink import Outlet
-from reknit.worker.ring.ring_thread import Engine
+from reknit.worker.collective.flat_layout import Section, Shape
+from reknit.worker.collective.group_transport import BackendFactory, GroupTransport
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.event_sink import EventSink
+from reknit.worker.ring.ring_thread import RingThread
 from reknit.worker.ring.tasks import (
     Apply,
     Audit,
     Begin,
-    ComeBack,
     Compute,
     Copy,
     Done,
     Leave,
     Load,
+    Rejoin,
     Restore,
+    Result,
+    StateCopy,
     Verify,
 )
 from support.ring.exchange import exchange
@@ -67,7 +66,11 @@ def digest_of(slot: np.ndarray) -> int:
     return int.from_bytes(hashlib.sha256(slot.tobytes()).digest()[:8], "little") or 1
 
 
-class Memory(Outlet):
+def _loss_of(result: Result) -> float:
+    return float(result.buffer[4 * FLOATS : 4 * FLOATS + 8].view(np.float64)[0])
+
+
+class Memory(EventSink):
     """An outlet that keeps everything in lists."""
 
     def __init__(self) -> None:
@@ -94,7 +97,7 @@ class PretendWorker:
         used: Callable[[int], int] | None = None,
         seed: int = 0,
         verify: bool = True,
-        group: Make | None = None,
+        group: BackendFactory | None = None,
     ) -> None:
         """`group`: makes the process group that gradients go through; None: they go over the ring's links."""
         self.name = name
@@ -107,7 +110,7 @@ class PretendWorker:
         self.applied: list[int] = []
         self.wrong_from = total
         """First step whose gradients are computed wrongly here: one bit each."""
-        self.outlet = Memory()
+        self.sink = Memory()
         self.registered: list[tuple[int, int]] = []
         self.outcome = ""
         self.error: BaseException | None = None
@@ -115,17 +118,15 @@ class PretendWorker:
         self.trail: list[str] = []
         self.hold: Callable[[int, int], None] = lambda step, slot: None
         self.meddle: Callable[[str, int], None] = lambda when, step: None
-        self.shared = exchange(
-            name, SHAPE, outlet=self.outlet, slots=slots, total=total, used=used, verify_weights=verify
+        self.driver = exchange(
+            name, SHAPE, sink=self.sink, slots=slots, total=total, used=used, loss_of=_loss_of, verify_weights=verify
         )
-        self.engine = Engine(
-            self.shared,
-            register=lambda held: self.registered.append((self.shared.incarnation, held)),
-            loss_of=lambda result: float(result.buffer[4 * FLOATS : 4 * FLOATS + 8].view(np.float64)[0]),
-            transport=GroupTransport(torch.device("cpu"), group, self.shared.moved) if group else None,
+        self.ring_thread = RingThread(
+            self.driver,
+            transport=GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None,
         )
-        self.listener = self.engine.listener
-        self.engine.caller.fresh_digest = int.from_bytes(hashlib.sha256(self.weights.tobytes()).digest()[:8], "little")
+        self.listener = self.ring_thread.listener
+        self.driver.send(ev.Initialized(int.from_bytes(hashlib.sha256(self.weights.tobytes()).digest()[:8], "little")))
         self.thread = threading.Thread(target=self._main, daemon=True)
 
     def pause_at(self, step: int, slot: int = 0) -> threading.Event:
@@ -134,7 +135,7 @@ class PretendWorker:
         self.paused = False
 
         def hold(now: int, at: int) -> None:
-            while (now, at) >= (step, slot) and not gate.is_set() and not self.shared.closed:
+            while (now, at) >= (step, slot) and not gate.is_set() and not self.driver.state.closed:
                 self.paused = True
                 gate.wait(0.001)
 
@@ -142,25 +143,29 @@ class PretendWorker:
         return gate
 
     def start(self) -> None:
-        self.engine.start()
+        self.ring_thread.start()
         self.thread.start()
 
     @property
     def member(self) -> Member:
         return Member(
-            worker=self.name, incarnation=self.shared.incarnation, node=self.name, pid=0, address=self.listener.address
+            worker=self.name,
+            incarnation=self.driver.state.incarnation,
+            node=self.name,
+            pid=0,
+            address=self.listener.address,
         )
 
     def kill(self) -> None:
         """As SIGKILL: all its sockets close, no further word."""
         self.outcome = "killed"
-        self.engine.close()
-        self.shared.fail(SystemExit())
+        self.ring_thread.close()
+        self.driver.send(ev.Failed(SystemExit()))
         self.thread.join()
 
     def close(self) -> None:
-        self.engine.close()
-        self.shared.fail(SystemExit())
+        self.ring_thread.close()
+        self.driver.send(ev.Failed(SystemExit()))
         self.thread.join(5)
 
     def _main(self) -> None:
@@ -172,30 +177,30 @@ class PretendWorker:
             self.error = error
 
     def _train(self) -> None:
-        shared = self.shared
+        driver = self.driver
         while True:
-            work = next_task.take(shared)
+            work = driver.next_task()
             match work:
-                case ComeBack():
-                    self.engine.come_back()
+                case Rejoin(last_step):
+                    self.registered.append((driver.state.incarnation, last_step))
                 case Restore():
                     self.chain = 0
-                    shared.restored(0, 0)
+                    driver.send(ev.StateRestored(0, 0))
                 case Load(state):
                     self._load(bytes(state.memory))
                     self.chain = state.chain
-                    self.engine.ledger.take_over(state.ledger)
+                    self.driver.ledger.merge(state.ledger)
                     self.note(f"load {state.step}", self.weights)
-                    shared.loaded(state.step)
-                    shared.begin(state.step)
+                    driver.send(ev.StateLoaded(state.step))
+                    driver.send(ev.StepStarted(state.step))
                 case Begin(step):
-                    shared.begin(step)
+                    driver.send(ev.StepStarted(step))
                 case Verify() | Audit():
                     self._compare(work)
                 case Copy(step):
-                    shared.copies.begin(step)
+                    driver.send(ev.CopyStarted(step))
                     raw = memoryview(self._state())
-                    shared.copies.answer(StateCopy(step, self.chain, b"", raw, self.engine.ledger.export()))
+                    driver.send(ev.CopyFinished(StateCopy(step, self.chain, b"", raw, self.driver.ledger.export())))
                 case Compute(step, slot):
                     self.hold(step, slot)
                     self.meddle("compute", step)
@@ -212,7 +217,7 @@ class PretendWorker:
                     self.applied.append(step)
                     self.note(f"apply {step}", self.weights)
                     self.meddle("applied", step)
-                    shared.begin(step + 1)
+                    driver.send(ev.StepStarted(step + 1))
                 case Leave(reason):
                     self.outcome = f"left: {reason}"
                     return
@@ -221,7 +226,7 @@ class PretendWorker:
                     return
 
     def _compare(self, work: Verify | Audit) -> None:
-        shared, step = self.shared, work.step
+        driver, step = self.driver, work.step
         if isinstance(work, Audit):
             self.note(f"audit {step}.{work.slot}", self.weights)
             self._tell(step, work.slot, self._slot(step, work.slot))
@@ -229,21 +234,21 @@ class PretendWorker:
         self.meddle("verify", step)
         self.note(f"verify {step}", self.weights)
         digest = int(self.digest[:16], 16) or 1
-        shared.verified(step, digest, state=digest if step == shared.total else 0)
+        driver.send(ev.DigestComputed(step, digest, state=digest if step == driver.state.total else 0))
         self.meddle("verified", step)
 
     def _compute(self, step: int, slot: int) -> None:
-        looked_at = self.shared.looks_at(step, slot)
-        buffer = self.shared.pool.take()
+        looked_at = self.driver.is_audited(step, slot)
+        buffer = self.driver.pool.take()
         right = self._slot(step, slot)
         buffer[: len(right)] = right
-        if looked_at and self.shared.looks_at(step, slot):
+        if looked_at and self.driver.is_audited(step, slot):
             self._tell(step, slot, right)
-        self.shared.put(step, slot, buffer)
+        self.driver.send(ev.SlotComputed(step, slot, buffer))
 
     def _tell(self, step: int, slot: int, held: np.ndarray) -> None:
         """What came of a slot that others compute too."""
-        self.shared.audited(step, Try(slot, self.name, 1, digest_of(held), new=self.shared.auditing.new))
+        self.driver.send(ev.SlotAudited(step, slot, 1, digest_of(held)))
 
     def _slot(self, step: int, slot: int) -> np.ndarray:
         """What a slot's buffer must hold."""
@@ -261,19 +266,20 @@ class PretendWorker:
 
     def note(self, what: str, weights: np.ndarray) -> None:
         """Remember what was done, in which generation, and a hash of the weights then."""
-        self.trail.append(f"{what} g{self.shared.generation} {hashlib.sha256(weights.tobytes()).hexdigest()[:6]}")
+        self.trail.append(f"{what} g{self.driver.state.generation} {hashlib.sha256(weights.tobytes()).hexdigest()[:6]}")
 
     def story(self) -> str:
         """Everything that matters for a hang, in one line."""
-        x = self.shared
+        x = self.driver.state
         return (
-            f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} phase={x.phase} "
+            f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} {x.stage} phase={x.phase} "
             f"generation={x.generation}/{x.world and x.world.generation} step={x.step} "
-            f"main={x.main_step} total={x.total} "
-            f"current={x.current} whole={x.whole} owners={[(r.worker, r.first, r.end) for r in x.owners]} "
-            f"computed={sorted(x.computed)} results={sorted(x.results)} load={x.load and x.load.step} "
-            f"copies={[(c.at_least, c.begun) for c in x.copies.wanted]} failures={self.engine._learner.failures[-3:]} "
-            f"refused={self.listener.refusals[-3:]} events={[type(e).__name__ for e in self.outlet.events[-3:]]} "
+            f"main={x.training_step} total={x.total} "
+            f"current={x.up_to_date} whole={x.has_state} owners={[(r.worker, r.first, r.end) for r in x.owners]} "
+            f"computed={sorted(x.computed)} results={sorted(x.results)} load={x.pending_load and x.pending_load.step} "
+            f"copies={[(c.min_step, c.started) for c in x.copy_requests]} "
+            f"failures={self.ring_thread._state_fetcher.failures[-3:]} "
+            f"refused={self.listener.refusals[-3:]} events={[type(e).__name__ for e in self.sink.events[-3:]]} "
             f"members={[m.worker for m in x.world.members] if x.world else None}"
         )
 
@@ -295,7 +301,7 @@ class Rings:
         self.workers[worker.name] = worker
         worker.start()
         if self.newest is not None:
-            worker.engine.on_world(self.newest)
+            worker.ring_thread.on_world(self.newest)
         return worker
 
     def world(self, names: Sequence[str], status: str = "running", *, planned: bool = False, **roles: str) -> None:
@@ -311,7 +317,7 @@ class Rings:
         self.newest = event
         for worker in self.workers.values():
             if worker.outcome != "killed":
-                worker.engine.on_world(event)
+                worker.ring_thread.on_world(event)
 
     def finish(self, names: Sequence[str]) -> list[str]:
         """Wait until these are done; their digests."""

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
-from reknit.worker.collective import process_group, select_transport
+from reknit.worker.collective import group_transport, transport
 from support import cases
 
 LINGERS = 5.0
@@ -77,6 +77,7 @@ def train(ring: Any, gate: Any, **options: Any) -> Any:
         made.append(size)
         return Backend(store, rank, size)
 
-    select_transport.check = lambda name, parameters: torch.device("cpu")
-    process_group.nccl = lambda device: make
+    transport.TRANSPORTS["nccl"] = transport.TransportSpec(
+        lambda device, interrupted: group_transport.GroupTransport(device, make, interrupted)
+    )
     return cases.train(ring, gate, **options) | {"groups": made}

@@ -11,6 +11,7 @@ from torch import nn
 
 from reknit.events import Range
 from reknit.worker.links.link import LinkBroken
+from reknit.worker.ring import events as ev
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.gradient.backward_hooks import DRY_RUNS, STEADY, Arrivals
 from reknit.worker.training.gradient.flat_buffer import Flat
@@ -32,21 +33,21 @@ class Desk:
         self.stock(slots)
         self.said: list[str] = []
         self.broken: list[int] = []
-        self.shared.early.on_spoilt = self.broken.append
+        self.shared.network.abort_links = lambda before: self.broken.append(before - 1)
         self.arrivals = Arrivals(self.flat, self.shared, self.said.append, enabled=enabled)
         self.slots = slots
         self.step = -1
         self.given: list[int] = []
-        self.cut = self.flat.shape.pieces()
+        self.cut = self.flat.shape.chunks()
 
     def begin(self) -> None:
         """A step and its reduction begin."""
         self.step += 1
-        with self.shared.cv:
-            self.shared._drop_computed()
-            self.shared.step, self.shared.owners = self.step, (Range(worker="a", first=0, end=self.slots),)
-        self.shared.begin(self.step)
-        self.shared.early.anew(7)
+        with self.shared.lock:
+            self.shared.state._release_slots()
+            self.shared.state.step, self.shared.state.owners = self.step, (Range(worker="a", first=0, end=self.slots),)
+        self.shared.send(ev.StepStarted(self.step))
+        self.shared.partial_slot.start_all_reduce(7)
 
     def slot(self, script: Script, slot: int = 0, *, full: bool = True) -> np.ndarray:
         """Run one slot; what was handed in."""
@@ -57,13 +58,14 @@ class Desk:
         self.given.append(self.looked())
         if self.flat.look():
             self.arrivals.renew()
-            self.shared.own_shape, self.cut = self.flat.shape, self.flat.shape.pieces()
+            self.shared.send(ev.SlotShapeChanged(self.flat.shape))
+            self.cut = self.flat.shape.chunks()
             self.stock(self.slots)
         buffer, copied = self.arrivals.end()
         out = self.shared.pool.take() if buffer is None else buffer
         weight = 1.0 if full else 0.5
         self.flat.collect(out, weight=weight, scale=weight, loss=1.5, counts=4, copied=copied)
-        self.shared.put(self.step, slot, out)
+        self.shared.send(ev.SlotComputed(self.step, slot, out))
         self.arrivals.handed_in()
         return out
 
@@ -79,7 +81,7 @@ class Desk:
     def looked(self) -> int:
         """As the engine: how many pieces may be used now."""
         try:
-            return sum(self.shared.early.ready(n) is not None for n in range(len(self.cut)))
+            return sum(self.shared.partial_slot.ready(n) is not None for n in range(len(self.cut)))
         except LinkBroken:
             return -1
 

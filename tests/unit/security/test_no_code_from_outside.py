@@ -18,7 +18,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.atomic_file import own_directory
 from reknit.runtime.errors import StateError, UsageError, WireError
 from reknit.services.monitor.providers.provision import Provision
-from reknit.worker.collective import buffer_schema
+from reknit.worker.collective import flat_layout
 
 
 class Runs:
@@ -87,7 +87,7 @@ def test_the_name_of_an_enum_calls_nothing(monkeypatch) -> None:
 def test_what_is_inflated_has_a_limit(monkeypatch) -> None:
     monkeypatch.setattr(msgpack_codec, "LARGEST", 1000)
     with pytest.raises(WireError, match="at most"):
-        buffer_schema.unpack(zlib.compress(bytes(2000)))
+        flat_layout.unpack_schema(zlib.compress(bytes(2000)))
 
 
 def test_a_temporary_folder_that_another_has_prepared(tmp_path: Path) -> None:

@@ -21,8 +21,9 @@ from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, Stat
 from reknit.sampling.sample_order import SampleSchedule, course_of
 from reknit.worker.process import script_misuse
 from reknit.worker.process.memory import Sealed
-from reknit.worker.ring.ledger_queue import Pending
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.ledger_queue import LedgerQueue
 from reknit.worker.state import serialization
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.gradient.flat_buffer import Flat
@@ -43,7 +44,7 @@ class Origin:
 
     def __init__(
         self,
-        shared: Exchange,
+        shared: RingDriver,
         tracked: Tracked,
         flat: Flat,
         course: SampleSchedule,
@@ -96,7 +97,7 @@ class Origin:
         newer = saved is not None and saved.run == copy.run and counts(last, saved) and saved.step > copy.step
         return None if newer else copy
 
-    def restore(self, position: int, ledger: Pending) -> tuple[int, int]:
+    def restore(self, position: int, ledger: LedgerQueue) -> tuple[int, int]:
         """Take the newest state that verifies, or what this worker was built with (main thread).
 
         Gets the committed steps in the weights here, returns those in them now, and the result chain after them.
@@ -107,15 +108,15 @@ class Origin:
                 one, and the script is in a step already: what it did at that step's begin belongs to another state.
         """
         context, shared = self._shared.context, self._shared
-        if shared.main_step is not None and self.restorable() >= 0:
+        if shared.state.training_step is not None and self.restorable() >= 0:
             raise StateError(
                 f"nobody has the newest state of the run in a worker any more, and the script here is in step "
-                f"{shared.main_step}, where no saved state can be taken up",
+                f"{shared.state.training_step}, where no saved state can be taken up",
                 hint="this worker is started anew, and the run goes on from the newest state that was saved",
             )
         found: restore.Restored | None = None
         skipped: tuple[str, ...] = ()
-        done = 0 if position > 0 or shared.weights.spoilt else self.done
+        done = 0 if position > 0 or shared.state.weights.corrupted else self.done
         saved = None
         with contextlib.suppress(StoreUnreachable):  # a copy in memory will do; without one the store is waited for
             saved = self._newest_checkpoint()
@@ -131,7 +132,7 @@ class Origin:
             skipped += also
         if found is not None and self._place_of(found.manifest) < done:
             found = None
-        if found is None and (position > 0 or shared.weights.spoilt):
+        if found is None and (position > 0 or shared.state.weights.corrupted):
             raise StateError(
                 "nobody has the state of the run any more, and this worker's weights are not those that it began with",
                 hint="it is started anew, and the run begins again; take checkpoints to lose less",
@@ -150,21 +151,21 @@ class Origin:
             self._warn_if_schedule_is_outdated(found.manifest, step)
             self._flat.commit_buffers()
         # A restart from step 0 is published too, because it voids the steps that earlier generations have committed.
-        restarted = shared.world is None or shared.generation > shared.world.first_generation
+        restarted = shared.state.world is None or shared.state.generation > shared.state.world.first_generation
         if found is not None or done or restarted:
-            shared.outlet.post(
+            shared.sink.post(
                 CheckpointRestored(
                     run=context.run,
                     checkpoint=found.manifest.checkpoint if found is not None else "",
                     step=step,
                     worker=context.worker,
-                    generation=shared.generation,
+                    generation=shared.state.generation,
                     chain=chain,
                     skipped=skipped,
                     counted=found.manifest.step if found is not None and found.manifest.step != step else -1,
                 )
             )
-        shared.restored(step, chain)
+        shared.send(ev.StateRestored(step, chain))
         return step, chain
 
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
@@ -181,24 +182,24 @@ class Origin:
                 "--init-from",
             )
 
-    def _restore_copy(self, ledger: Pending) -> tuple[int, int]:
+    def _restore_copy(self, ledger: LedgerQueue) -> tuple[int, int]:
         """Take the copy in the node's memory; a LookupError says why it cannot be used."""
         context, shared = self._shared.context, self._shared
         copy, self.script, records = self._recent.load()
         self._flat.commit_buffers()
-        ledger.take_over(records)  # the last workers may not have come to tell them
-        shared.outlet.post(
+        ledger.merge(records)  # the last workers may not have come to tell them
+        shared.sink.post(
             CheckpointRestored(
                 run=context.run,
                 checkpoint="",
                 step=copy.step,
                 worker=context.worker,
-                generation=shared.generation,
+                generation=shared.state.generation,
                 chain=copy.chain,
                 memory=True,
             )
         )
-        shared.restored(copy.step, copy.chain, saved=False)
+        shared.send(ev.StateRestored(copy.step, copy.chain, saved=False))
         return copy.step, copy.chain
 
     def _place_of(self, manifest: Manifest) -> int:

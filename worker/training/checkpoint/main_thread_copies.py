@@ -14,10 +14,11 @@ from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Layout, chunk_count
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointHeld, CheckpointRequested, Event
 from reknit.runtime.errors import StateError
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.ring.copy_requests import StateCopy
-from reknit.worker.ring.save_before_leave import END_UPLOAD
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.collective.step_agreement import Committed
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.checkpoint_timing import FINAL_UPLOAD_TIMEOUT
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.tasks import StateCopy
 from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.finite_check import weights_are_finite
@@ -55,7 +56,7 @@ class Saving:
 
     def __init__(
         self,
-        shared: Exchange,
+        shared: RingDriver,
         tracked: Tracked,
         digests: tuple[WeightsDigest, OptimizerDigest] | None,
         script: Callable[[], bytes] = bytes,  # Returns the serialized position in a stream.
@@ -101,10 +102,7 @@ class Saving:
         if isinstance(event, CheckpointRequested):
             if event.reassigned:
                 self._write_more(event)
-            elif self._writer is not None:
-                self._shared.ask_checkpoint(event.checkpoint, event.at_step)
         elif isinstance(event, CheckpointCommitted | CheckpointFailed):
-            self._shared.checkpoint_settled(event.checkpoint)
             if self._writer is not None:
                 self._writer.cancel(event.checkpoint)
             self._held.pop(event.checkpoint, None)
@@ -149,11 +147,11 @@ class Saving:
             self.take_last(committed, offline_checkpoint_id(context.run, step, committed.generation))
         self.wait()
         self.compared(step, weights, state)
-        self._offline.wait(END_UPLOAD if is_address(context.checkpoint_dir) else timeout)
+        self._offline.wait(FINAL_UPLOAD_TIMEOUT if is_address(context.checkpoint_dir) else timeout)
 
     def begin(self, step: int) -> None:
         """The state before `step` is in place: take the checkpoint that is due."""
-        if not self._warm and step > 0 and (self._writer is not None or self._shared.generation > 0):
+        if not self._warm and step > 0 and (self._writer is not None or self._shared.state.generation > 0):
             # from the first optimizer step on the state has its final size: touch the memory before it is needed
             self._warm = True
             with contextlib.suppress(StateError):  # one that cannot travel is told by `Inspection`; it can be trained
@@ -193,12 +191,12 @@ class Saving:
         self, step: int, chain: int, generation: int, ledger: bytes, script: Callable[[], bytes]
     ) -> None:
         """Copy the state before `step` for all learners that wait for it."""
-        self._shared.copies.begin(step)
+        self._shared.send(ev.CopyStarted(step))
         try:
             own = script()
             future = self._snapshotter.begin(step, chain=chain, generation=generation, for_learners=True)
         except StateError as error:  # the same at every teacher
-            self._shared.copies.answer(None, str(error), never=True)
+            self._shared.send(ev.CopyFailed(str(error), permanent=True))
             return
         future.add_done_callback(lambda done: self._hand_out(done, ledger, own))
 
@@ -319,7 +317,7 @@ class Saving:
         self._writer.release(checkpoint, check)
         if not self._share(snapshot, writers) and self._worker in writers[: 1 + HEIRS]:
             # a small state is written by the first worker alone: should it die, somebody must have told of the others
-            self._shared.outlet.post(
+            self._shared.sink.post(
                 CheckpointHeld(
                     checkpoint=checkpoint,
                     step=snapshot.step,
@@ -341,9 +339,11 @@ class Saving:
     def _hand_out(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
         error = done.exception()
         if error is not None:  # the learners ask another teacher; this one goes on
-            self._shared.copies.answer(None, f"the copy failed: {error}")
+            self._shared.send(ev.CopyFailed(f"the copy failed: {error}"))
             return
         snapshot = done.result()
-        self._shared.copies.answer(
-            StateCopy(snapshot.step, snapshot.chain, snapshot.layout.encode(), snapshot.memory, ledger, script)
+        self._shared.send(
+            ev.CopyFinished(
+                StateCopy(snapshot.step, snapshot.chain, snapshot.layout.encode(), snapshot.memory, ledger, script)
+            )
         )

@@ -18,7 +18,7 @@ from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import WorkerContext
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import StateError
-from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.process.cpu_priority import stand_back
 from reknit.worker.process.memory import Sealed
 from reknit.worker.state import memory_file, serialization

@@ -30,7 +30,8 @@ from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.sampling.sample_order import known_course
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
 
 _STORAGE_ERRORS = (CheckpointError, StoreUnreachable, OSError)
 _log = log.get("checkpoint")
@@ -39,26 +40,24 @@ _log = log.get("checkpoint")
 class OfflineCommitter:
     """Commits offline checkpoints from the writer's reports, and publishes the reports of all other checkpoints."""
 
-    def __init__(self, shared: Exchange) -> None:
+    def __init__(self, shared: RingDriver) -> None:
         self._shared = shared
         self._files: dict[str, dict[int, CheckpointWritten]] = {}
 
     def started(self, checkpoint: str) -> None:
         """Note that this worker has started to write an offline checkpoint."""
-        with self._shared.cv:
-            self._shared.offline.writing.add(checkpoint)
+        self._shared.send(ev.OfflineCheckpointStarted(checkpoint))
 
     def wait(self, timeout: float) -> None:
         """Wait until all started checkpoints are committed or have failed."""
         shared = self._shared
-        with shared.cv:
-            if not shared.cv.wait_for(lambda: not shared.offline.writing, timeout):
-                _print(f"checkpoint failed: it was not committed within {timeout:g} s")
+        if not shared.wait_until(lambda: not shared.state.offline_schedule.writing, timeout):
+            _print(f"checkpoint failed: it was not committed within {timeout:g} s")
 
     def report(self, event: CheckpointWritten | CheckpointFailed) -> None:
         """Handle a written file or a failure. The last file of a checkpoint commits it on the calling thread."""
         if not is_offline_checkpoint(event.checkpoint):
-            self._shared.outlet.post(event)
+            self._shared.sink.post(event)
         elif isinstance(event, CheckpointFailed):
             self._fail(event.checkpoint, event.step, event.reason)
         elif not event.waits:
@@ -82,9 +81,7 @@ class OfflineCommitter:
         _print(
             f"checkpoint of step {manifest.step} written without the broker: {root / context.job / manifest.directory}"
         )
-        with shared.cv:
-            shared.last_save.saved = max(shared.last_save.saved, manifest.step)
-            shared.offline.cost = sum(file.cost for file in files.values())
+        shared.send(ev.OfflineCheckpointCommitted(manifest.step, sum(file.cost for file in files.values())))
         try:
             if is_address(context.checkpoint_dir):
                 note_uploaded(context.checkpoint_dir, manifest)
@@ -136,9 +133,7 @@ class OfflineCommitter:
 
     def _finish(self, checkpoint: str) -> None:
         self._files.pop(checkpoint, None)
-        with self._shared.cv:
-            self._shared.offline.writing.discard(checkpoint)
-            self._shared.cv.notify_all()
+        self._shared.send(ev.OfflineCheckpointEnded(checkpoint))
 
 
 def _print(text: str) -> None:

@@ -22,9 +22,9 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import EvaluationFinished, EvaluationPart
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
-from reknit.worker.collective.means import Sums, fold
+from reknit.worker.collective.means import Sums, ordered_means
 from reknit.worker.data.batches import Collate, Fetch, length_of, random_numbers_kept, seed_all
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring.driver import RingDriver
 from reknit.worker.state.tracked import Tracked
 
 from . import scores
@@ -83,7 +83,7 @@ class Evaluations:
     """All evaluations of a run."""
 
     def __init__(
-        self, shared: Exchange, tracked: Tracked, seed: int, *, run_is: Whereabouts, bus: BusThread | None
+        self, shared: RingDriver, tracked: Tracked, seed: int, *, run_is: Whereabouts, bus: BusThread | None
     ) -> None:
         self._context, self._tracked, self._seed = shared.context, tracked, seed
         self._run_is = run_is
@@ -120,7 +120,7 @@ class Evaluations:
         count = -(-samples // micro_batch)
         with untouched(self._tracked), torch.no_grad():
             if self._board is None:
-                return fold(score(batch) for batch in range(count))
+                return ordered_means(score(batch) for batch in range(count))
             self._board.forget(place.step)
             work = _Evaluation(key, place, self._board, self._run_is, self._context)
             means = work.run(count, score)

@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from reknit.bus.bus_thread import BusThread
 from reknit.events import WorkerFailed
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.ring.driver import RingDriver
 
 _FLUSH = 3.0
 
@@ -52,13 +52,13 @@ class Overdue:
                 return
 
 
-def end_process(bus: BusThread, shared: Exchange, step: int, why: str) -> NoReturn:
+def end_process(bus: BusThread, shared: RingDriver, step: int, why: str) -> NoReturn:
     """Say where the main thread is, to stderr and on the log, and end the process with status 1."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - the only way to a thread's stack
     stack = "".join(traceback.format_stack(frame))
     print(f"Traceback of the main thread (most recent call last):\n{stack}reknit: {why}", file=sys.stderr, flush=True)  # noqa: T201
     failed = WorkerFailed(
-        worker=shared.worker, incarnation=shared.incarnation, error=why, traceback=f"{stack}{why}", step=step
+        worker=shared.worker, incarnation=shared.state.incarnation, error=why, traceback=f"{stack}{why}", step=step
     )
     bus.post(shared.context.job, failed)
     bus.close(_FLUSH)

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Container, Iterable, Mapping, Sequence
 
 from reknit.events import Scores
-from reknit.worker.collective.means import Sums, fold
+from reknit.worker.collective.means import Sums, ordered_means
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Sheet(Container[int]):
 
     def means(self, count: int) -> dict[str, float]:
         """Return the means over micro-batches 0 to `count` - 1, all of which must be there."""
-        return fold(self._scores[number] for number in range(count))
+        return ordered_means(self._scores[number] for number in range(count))
 
 
 def difference(first: Sums, second: Sums) -> str:

@@ -18,8 +18,8 @@ from collections.abc import Callable
 import torch
 
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective.pieces import Piece
-from reknit.worker.ring.thread_exchange import Exchange
+from reknit.worker.collective.flat_layout import Chunk
+from reknit.worker.ring.driver import RingDriver
 
 from .flat_buffer import Flat
 from .tensor_sections import real
@@ -32,10 +32,10 @@ STEADY = 3
 class Arrivals:
     """See the module; one a session, used by the main thread."""
 
-    def __init__(self, flat: Flat, shared: Exchange, say: Callable[[str], None], *, enabled: bool) -> None:
+    def __init__(self, flat: Flat, shared: RingDriver, say: Callable[[str], None], *, enabled: bool) -> None:
         self._flat = flat
         self._shared = shared
-        self._early = shared.early
+        self._early = shared.partial_slot
         self._say = say
         self.early_slots = 0  # slots of which some pieces were to be had before they were complete
         self._possible = enabled
@@ -50,7 +50,7 @@ class Arrivals:
     def _learn(self) -> None:
         """Nothing is known yet of how gradients come in this layout."""
         flat = self._flat
-        self._ends = _ends(flat.shape.pieces(), flat.complete_with())
+        self._ends = _ends(flat.shape.chunks(), flat.complete_with())
         self._possible = self._possible and all(p.device.type == "cpu" for p in flat.layout)
         self._dry_runs = 0
         self._steady = 0
@@ -81,7 +81,7 @@ class Arrivals:
         verified = self._dry_runs >= DRY_RUNS
         if verified and not full:
             return
-        self._buffer = self._shared.pool.take(self._shared.own_shape)
+        self._buffer = self._shared.pool.take(self._shared.state.slot_shape)
         self._live = verified and self._early.begin(step, slot, self._buffer)
         if verified and not self._live:
             self._shared.pool.give(self._buffer)  # not the last slot: nothing would come of it
@@ -123,7 +123,7 @@ class Arrivals:
         self._possible = False
         self._unlisten()
         self._say(f"{why}: gradients enter the ring after backward, for the rest of this run")
-        if live and self._early.spoil(f"overlap: {why}; reduced again without"):
+        if live and self._early.invalidate(f"overlap: {why}; reduced again without"):
             return None, []  # the buffer may still be under way
         return buffer, []
 
@@ -139,7 +139,7 @@ class Arrivals:
         self._unlisten()
         self._learn()
         if buffer is not None and not (
-            live and self._early.spoil("overlap: other parameters are trained from here on")
+            live and self._early.invalidate("overlap: other parameters are trained from here on")
         ):
             self._shared.pool.give(buffer)
 
@@ -217,7 +217,7 @@ def _same(grad: torch.Tensor | None, copy: torch.Tensor) -> bool:
 _BITS = {torch.float32: torch.int32, torch.float64: torch.int64}
 
 
-def _ends(cut: tuple[Piece, ...], ends: list[int]) -> list[int]:
+def _ends(cut: tuple[Chunk, ...], ends: list[int]) -> list[int]:
     """How many pieces are complete with the first n parameters of the layout, for each n."""
     found = []
     complete = 0

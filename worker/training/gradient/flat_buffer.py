@@ -21,9 +21,8 @@ from reknit.checkpoint.formats.non_tensor_codec import dtype_name
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.collective import buffer_schema
-from reknit.worker.collective.buffer_schema import Item
-from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective import flat_layout
+from reknit.worker.collective.flat_layout import Section, Shape, TensorSpec
 from reknit.worker.state.tracked import Tracked
 
 from .module_buffers import Buffers
@@ -110,8 +109,8 @@ class Flat:
             Section("f8", end4, end8, gradients=8 * self._f8_gradients),
             Section("raw", end8, end8 + raw),
         ]
-        items = [Item(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)]
-        holds = buffer_schema.pack([*items, *(one.item for one in held)])
+        items = [TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)]
+        holds = flat_layout.pack_schema([*items, *(one.item for one in held)])
         self.shape = Shape(tuple(s for s in sections if s.end > s.start), holds)
         self._bounds = (end4, end8, end8 + raw)
         self._cache: OrderedDict[int, _Views] = OrderedDict()
@@ -142,7 +141,7 @@ class Flat:
             return False
         before = self.shape
         self._lay_out([pair for pair, is_trained in zip(self._trainable, training, strict=True) if is_trained])
-        return not self.shape.fits(before)
+        return not self.shape.matches(before)
 
     @property
     def steady(self) -> bool:
@@ -151,25 +150,25 @@ class Flat:
 
     def fit(self, shape: Shape) -> bool:
         """Take over the layout of a result; True if it was another one. A `StateError` names what is not here."""
-        if shape.holds == self.shape.holds:
+        if shape.schema == self.shape.schema:
             return False
-        items = buffer_schema.unpack(shape.holds)
+        items = flat_layout.unpack_schema(shape.schema)
         here = dict(self._tracked.parameters())
         trained = []
         for item in items:
-            if item.how != buffer_schema.GRADIENT:
+            if item.role != flat_layout.GRADIENT:
                 continue
             parameter = here.get(item.name)
             if parameter is None or (dtype_name(parameter.dtype), tuple(parameter.shape)) != (item.dtype, item.shape):
                 what = "which is not here" if parameter is None else f"here it is {_words(parameter)}"
-                raise StateError(f"the run trains {item.name}, {item.words}, {what}", hint=LATE)
+                raise StateError(f"the run trains {item.name}, {item.description}, {what}", hint=LATE)
             trained.append((item.name, parameter))
-        self.buffers.take_over([item for item in items if item.how != buffer_schema.GRADIENT])
+        self.buffers.take_over([item for item in items if item.role != flat_layout.GRADIENT])
         self._structure, self._trainable = self._tracked.structure(), self._tracked.trainable()
         self._lay_out(trained[::-1])
-        if shape.holds != self.shape.holds:
+        if shape.schema != self.shape.schema:
             raise StateError(
-                f"the run's modules differ: {buffer_schema.difference(self.shape.holds, shape.holds)}", hint=LATE
+                f"the run's modules differ: {flat_layout.schema_difference(self.shape.schema, shape.schema)}", hint=LATE
             )
         return True
 

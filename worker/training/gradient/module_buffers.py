@@ -27,7 +27,7 @@ import torch
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name, dtype_named
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.worker.collective.buffer_schema import Item
+from reknit.worker.collective.flat_layout import TensorSpec
 from reknit.worker.state.tracked import Merge, Tracked
 
 from .tensor_sections import Cell, real
@@ -107,9 +107,9 @@ class Held:
         return [first, *rest]
 
     @property
-    def item(self) -> Item:
+    def item(self) -> TensorSpec:
         """Its line in the contents."""
-        return Item(self.name, dtype_name(self.form[0]), self.form[1], self.how)
+        return TensorSpec(self.name, dtype_name(self.form[0]), self.form[1], self.how)
 
 
 class Buffers:
@@ -164,7 +164,7 @@ class Buffers:
     def _count(self) -> tuple[int, int]:
         return self._tracked.buffer_count(), len(self._tracked.caches)
 
-    def take_over(self, items: Sequence[Item]) -> None:
+    def take_over(self, items: Sequence[TensorSpec]) -> None:
         """Lay out those that the run has, in its order.
 
         Raises:

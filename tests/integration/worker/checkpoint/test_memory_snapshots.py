@@ -8,8 +8,7 @@ import pytest
 import torch
 
 from reknit.events import CheckpointRestored
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.process.memory import NodeMemory, Sealed
 from reknit.worker.state import serialization
 from reknit.worker.state.tracked import Tracked

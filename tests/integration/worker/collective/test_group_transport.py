@@ -12,18 +12,17 @@ import torch
 import xxhash
 
 from reknit.events import Range
-from reknit.worker.collective import buffer_schema, group_transport, pieces
-from reknit.worker.collective.buffer_schema import ContentsDiffer, Item
-from reknit.worker.collective.group_transport import GroupTransport, LinkWatch, Unusable
-from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.reduction import Reduction, Route
+from reknit.worker.collective import flat_layout, group_transport
+from reknit.worker.collective.all_reduce import Reduction, Route
+from reknit.worker.collective.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
+from reknit.worker.collective.group_transport import GroupTransport, LinkWatch, ProcessGroupUnusable
 from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.connect_neighbours import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 
-W, V = (buffer_schema.pack([Item(name, "float32", (size,))]) for name, size in (("w", 100), ("v", 20)))
+W, V = (flat_layout.pack_schema([TensorSpec(name, "float32", (size,))]) for name, size in (("w", 100), ("v", 20)))
 SHAPE = Shape((Section("f4", 0, 400, gradients=400), Section("f8", 400, 424), Section("raw", 424, 440)), W)
 OTHER = Shape((Section("f4", 0, 80, gradients=80), Section("f8", 80, 104), Section("raw", 104, 120)), V)
 OWNERS = (Range(worker="a", first=0, end=1), Range(worker="b", first=1, end=3))
@@ -47,14 +46,14 @@ class Two:
             step=5,
             slots=3,
             shape=SHAPE,
-            where=Route(place=rank, last=1, size=2, before=rank, own=rank + 1),
+            route=Route(place=rank, last=1, size=2, before=rank, own=rank + 1),
             previous=self.links[rank][0],
             following=self.links[rank][1],
             result=SHAPE.empty(),
             chain=77,
             own=lambda: mine,
             own_shape=lambda: shape,
-            wishes=lambda: StepRequests(chain=77),
+            requests=lambda: StepRequests(chain=77),
             settle=lambda wishes: Settled(
                 owners=OWNERS,
                 chain=wishes.chain,
@@ -72,7 +71,7 @@ class Two:
                 answers[rank] = self.transports[rank].reduce(works[rank])
             except Exception as error:  # noqa: BLE001 - the test looks at it
                 answers[rank] = error
-                self.links[rank][1].abort() if not isinstance(error, LinkBroken | Unusable) else None
+                self.links[rank][1].abort() if not isinstance(error, LinkBroken | ProcessGroupUnusable) else None
 
         threads = [threading.Thread(target=one, args=(rank,), daemon=True) for rank in range(2)]
         for thread in threads:
@@ -101,8 +100,8 @@ def slot(number: int, shape: Shape) -> np.ndarray:
 
 def plain(shape: Shape) -> np.ndarray:
     slots, result = [slot(number, shape) for number in range(3)], shape.empty()
-    for piece in shape.pieces():
-        pieces.fold(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
+    for piece in shape.chunks():
+        flat_layout.add_in_order(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
     return result
 
 
@@ -134,7 +133,7 @@ def test_what_is_trained_may_change_and_must_be_alike(two: Two) -> None:
 def test_who_trains_other_things_is_told(two: Two) -> None:
     two.transports[0].reduce = lambda work: work.assemble()  # type: ignore[method-assign]
     answers = two.reduce([two.work(0, OTHER), two.work(1)])
-    assert isinstance(answers[1], ContentsDiffer)
+    assert isinstance(answers[1], SchemaMismatch)
 
 
 def test_slots_that_are_not_finite_are_named(two: Two) -> None:
@@ -145,25 +144,28 @@ def test_slots_that_are_not_finite_are_named(two: Two) -> None:
 
 
 def test_a_group_that_fails_while_all_links_hold_is_given_up_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_transport, "EXPLAIN", 0.05)
+    monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
 
     def make(*_: Any) -> None:
         raise RuntimeError("nobody answers\nat some place in C++")
 
     two = Two(make)
     try:
-        for _ in range(group_transport.ATTEMPTS - 1):
+        for _ in range(group_transport.MAX_FAILURES - 1):
             answers = two.reduce([two.work(0), two.work(1)])
             assert [str(a) for a in answers] == ["link to the previous worker: process group: nobody answers"] * 2
         answers = two.reduce([two.work(0), two.work(1)])
-        assert all(isinstance(a, Unusable) and "3 times in a row" in str(a) and "firewall" in a.hint for a in answers)
+        assert all(
+            isinstance(a, ProcessGroupUnusable) and "3 times in a row" in str(a) and "firewall" in a.hint
+            for a in answers
+        )
     finally:
         two.close()
 
 
 def test_a_fold_that_does_not_get_on_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_transport, "EXPLAIN", 0.05)
-    monkeypatch.setattr(group_transport, "PATIENCE", 0.2)
+    monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
+    monkeypatch.setattr(group_transport, "REDUCE_TIMEOUT", 0.2)
     over = threading.Event()
     two = Two(lambda *args: Backend(*args, tick=lambda _: over.wait(20) and None))
     try:
@@ -194,15 +196,15 @@ def test_a_newer_world_frees_who_waits() -> None:
         go = threading.Event()
         threading.Timer(0.05, moved.set).start()
         with pytest.raises(WorldMoved):
-            watch.beside(lambda: int(go.wait(20)), late=late.append)
+            watch.run_in_thread(lambda: int(go.wait(20)), on_late_result=late.append)
         go.set()
         deadline = threading.Event()
         while not late:
             assert not deadline.wait(0.01)
         moved.clear()
-        assert watch.beside(lambda: 3) == 3
+        assert watch.run_in_thread(lambda: 3) == 3
         with pytest.raises(ZeroDivisionError):
-            watch.beside(lambda: 1 // 0)
+            watch.run_in_thread(lambda: 1 // 0)
     finally:
         watch.close()
         link.close()

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from reknit.config.child_process_env import Endpoint
-from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.select_transport import Choice
+from reknit.worker.collective.flat_layout import Section, Shape
+from reknit.worker.collective.transport import TransportChoice
 from support.worker_group import Crew
 
 GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0
@@ -34,7 +34,7 @@ def test_one_worker_has_the_bits_of_tcp(endpoint: Endpoint, tmp_path: Path) -> N
 
 
 def test_flat_buffers_are_page_locked() -> None:
-    shape = Choice("tcp", [torch.zeros(1, device="cuda:0")]).fitting(Shape((Section("f4", 0, 64),)))
+    shape = TransportChoice("tcp", [torch.zeros(1, device="cuda:0")]).buffer_shape(Shape((Section("f4", 0, 64),)))
     assert torch.from_numpy(shape.empty()).is_pinned()
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
-from reknit.worker.collective.all_gather import circulate
-from reknit.worker.collective.process_group import MeetingStore
+from reknit.worker.collective.group_transport import RendezvousStore
+from reknit.worker.collective.recovery_collectives import all_gather
 from reknit.worker.links.link import Link
 from support.ring.pairs import pair
 
@@ -21,7 +21,7 @@ def each(size: int, do: Callable[[int, Store], object]) -> list[object]:
     answers: list[object] = [None] * size
 
     def one(rank: int) -> None:
-        store = MeetingStore(lambda mine: circulate(rank, size, previous[rank], following[rank], mine))
+        store = RendezvousStore(lambda mine: all_gather(rank, size, previous[rank], following[rank], mine))
         answers[rank] = do(rank, store)
 
     threads = [threading.Thread(target=one, args=(rank,), daemon=True) for rank in range(size)]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import RingBroken
-from reknit.worker.collective import ordered_fold
+from reknit.worker.collective import group_transport
 from support.ring.rings import SHAPE, PretendWorker, Rings, wait_until
 from support.scripts.over_gloo import Backend
 
@@ -87,7 +87,7 @@ def test_a_join_in_the_middle(rings, calm):
     rings.world(["a", "b", "c"])
     gate.set()
     assert set(rings.finish(["a", "b", "c"])) == {calm}
-    assert c.applied or c.shared.main_step == TOTAL
+    assert c.applied or c.driver.state.training_step == TOTAL
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -136,7 +136,7 @@ def test_a_planned_world_cuts_nothing_off(rings, calm):
     assert set(rings.finish(["a", "b"])) == {calm}
     done = rings.workers["a"].computed + rings.workers["b"].computed
     assert len(done) == len(set(done))
-    assert rings.workers["a"].engine.links_made == 2
+    assert rings.workers["a"].driver.state.connections == 2
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "4"))))
@@ -150,11 +150,13 @@ def test_a_storm_keeps_the_bits(rings, seed):
     history = [str(here)]
     for number in range(rng.randrange(4, 9)):
         until, deadline = rng.randrange(total), time.monotonic() + rng.random() * 0.1
-        while time.monotonic() < deadline and all(rings.workers[n].shared.step < until for n in here):
+        while time.monotonic() < deadline and all(rings.workers[n].driver.state.step < until for n in here):
             time.sleep(0.0005)
         if any(rings.workers[n].outcome for n in here):
             break
-        started = [n for n in here if rings.workers[n].shared.current and rings.workers[n].shared.step > 0]
+        started = [
+            n for n in here if rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0
+        ]
         event = rng.choice(["kill", "join", "same", "kill+join", "reorder"])
         victim = rng.choice(here)
         if "kill" in event and len(here) > 1 and (not started or set(started) - {victim}):
@@ -167,9 +169,9 @@ def test_a_storm_keeps_the_bits(rings, seed):
         history.append(f"{event} {victim}: {here}")
         rings.world(here)
     rings.world(here)
-    over = [rings.workers[n].shared.generation for n in here if rings.workers[n].outcome]
+    over = [rings.workers[n].driver.state.generation for n in here if rings.workers[n].outcome]
     if over:
-        here = [n for n in here if rings.workers[n].outcome or rings.workers[n].shared.generation == max(over)]
+        here = [n for n in here if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)]
     got = set(rings.finish(here))
     assert got == {expected}, "\n".join([*history, *(w.story() for w in rings.workers.values())])
 
@@ -180,8 +182,12 @@ def test_thirty_world_changes_leave_no_residue(rings):
 
     def change(*here: str) -> None:
         rings.world(here)
-        now = rings.workers["a"].shared.step
-        wait_until(lambda: all(rings.workers[n].shared.current and rings.workers[n].shared.step > now for n in here))
+        now = rings.workers["a"].driver.state.step
+        wait_until(
+            lambda: all(
+                rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > now for n in here
+            )
+        )
 
     def held() -> tuple[int, int]:
         return len(list(Path("/proc/self/fd").iterdir())), len(list(Path("/proc/self/task").iterdir()))
@@ -200,9 +206,9 @@ def test_thirty_world_changes_leave_no_residue(rings):
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
 def test_a_member_that_dies_in_any_tick_is_nobodys_loss(monkeypatch, calm, count):
     """In the second step's fold; what its group was at is left behind, and the others go on by the roll call."""
-    monkeypatch.setattr(ordered_fold, "PIECE", 4096)
+    monkeypatch.setattr(group_transport, "CHUNK_BYTES", 4096)
     names = [f"w{i}" for i in range(count)]
-    pieces = len(SHAPE.pieces(4096))
+    pieces = len(SHAPE.chunks(4096))
     for tick in range(pieces + 2 * count - 3):  # exchanges of one fold; nobody takes part in more
         victim = names[tick % count]
         dead, over = threading.Event(), threading.Event()
@@ -242,7 +248,7 @@ def test_a_partial_sum_that_changes_on_its_way_is_not_committed(rings, calm):
     rings.add(worker("a"))
     rings.add(worker("b", group=functools.partial(Backend, arrived=spoil)))
     rings.world(["a", "b"])
-    found, why = rings.workers["b"].outlet.events, "arrived other than they were sent"
+    found, why = rings.workers["b"].sink.events, "arrived other than they were sent"
     wait_until(lambda: any(isinstance(e, RingBroken) and why in e.error for e in found))
     rings.world(["a", "b"])
     assert set(rings.finish(["a", "b"])) == {calm}

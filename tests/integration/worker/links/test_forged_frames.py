@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from reknit.worker.collective.pieces import Piece, Section, Shape
-from reknit.worker.collective.reduction import Reduction, Route
+from reknit.worker.collective.all_reduce import Reduction, Route
+from reknit.worker.collective.flat_layout import Chunk, Section, Shape
 from reknit.worker.collective.step_agreement import Settled, StepRequests
 from reknit.worker.links.frames import Kind
 from reknit.worker.links.link import LinkBroken
 from support.ring.links import linked
 
-CUT = (Piece("f4", 0, 16), Piece("f4", 16, 32))
+CUT = (Chunk("f4", 0, 16), Chunk("f4", 16, 32))
 STEP = 7
 FIRST, MIDDLE, LAST = Route(0, 2, 3, 0, 1), Route(1, 2, 3, 1, 1), Route(2, 2, 3, 2, 1)
 
@@ -43,16 +43,16 @@ def test_a_frame_that_is_not_due_is_refused(
             step=STEP,
             slots=3,
             shape=Shape((Section("f4", 0, 32),)),
-            where=where,
+            route=where,
             previous=mine,
             following=onward,
             result=result,
             chain=1,
             own=lambda: [np.zeros(32, np.uint8)],
-            wishes=StepRequests,
+            requests=StepRequests,
             settle=lambda _wishes: Settled(()),
         )
-        reduction.cut = CUT
+        reduction.chunks = CUT
         with pytest.raises(LinkBroken, match="protocol"):
             reduction.run()
         if where is not FIRST:  # who begins has begun

@@ -11,7 +11,8 @@ from reknit.events import WorkerRefused
 from reknit.runtime.errors import RefusedByJob
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.step_agreement import Plan
-from reknit.worker.ring.majority_vote import Diverged
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.verification import Diverged
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 40
@@ -37,7 +38,7 @@ def calm() -> str:
 
 def refused(rings: Rings) -> set[str]:
     """Who was put out, as all have told it."""
-    return {e.worker for w in rings.workers.values() for e in w.outlet.events if isinstance(e, WorkerRefused)}
+    return {e.worker for w in rings.workers.values() for e in w.sink.events if isinstance(e, WorkerRefused)}
 
 
 @pytest.mark.parametrize("others", [["a"], ["a", "b"]])
@@ -46,21 +47,21 @@ def test_a_newcomer_that_computes_wrongly_is_put_out_in_its_first_steps(rings, o
     for name in others:
         rings.add(PretendWorker(name, slots=SLOTS, total=3000)).hold = lambda _step, _slot: time.sleep(0.0005)
     rings.world(others)
-    wait_until(lambda: rings.workers["a"].shared.step > 10)
+    wait_until(lambda: rings.workers["a"].driver.state.step > 10)
     new = rings.add(PretendWorker("new", slots=SLOTS, total=3000, seed=7))
     new.hold = lambda step, _slot: setattr(new, "wrong_from", min(new.wrong_from, step))
-    wait_until(lambda: new.shared.current and len(new.applied) > 3, what="it has caught up")
+    wait_until(lambda: new.driver.state.up_to_date and len(new.applied) > 3, what="it has caught up")
     rings.world([*others, "new"], planned=True)
-    wait_until(lambda: all(w.shared.generation == 2 for w in rings.workers.values()))
+    wait_until(lambda: all(w.driver.state.generation == 2 for w in rings.workers.values()))
     plan = Plan(2, 1, split(SLOTS, [*others, "new"]))
     for worker in rings.workers.values():
-        worker.engine.on_plan(plan)
+        worker.driver.send(ev.PlanReceived(plan))
     wait_until(lambda: isinstance(new.error, RefusedByJob), what="it is put out")
     # Each worker reaches the verdict in its own thread, so the new worker can fail before another one reports it.
     wait_until(lambda: refused(rings), what="the eviction is reported")
     assert refused(rings) == {"new"}
     assert isinstance(new.error, RefusedByJob)
-    assert new.shared.step == new.wrong_from
+    assert new.driver.state.step == new.wrong_from
     assert new.wrong_from not in rings.workers["a"].applied
 
 
@@ -86,7 +87,7 @@ def test_nobody_is_blamed_because_another_one_has_died_in_an_audited_step(rings,
     wait_until(lambda: victim.paused)
     victim.kill()
     rest = [name for name in names if name != victim.name]
-    new = rings.add(PretendWorker("new", slots=SLOTS, total=TOTAL, seed=0 if victim.shared.step == 0 else 9))
+    new = rings.add(PretendWorker("new", slots=SLOTS, total=TOTAL, seed=0 if victim.driver.state.step == 0 else 9))
     rings.world([*rest, "new"])
     later = new.pause_at(20, rng.randrange(SLOTS))
     wait_until(lambda: new.paused or bool(new.outcome))

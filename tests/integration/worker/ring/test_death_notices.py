@@ -31,17 +31,17 @@ def rings(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rings]:
 
 def tell(rings: Rings, dead: str) -> None:
     """Do what its agent does, until all who live have heard of it."""
-    shared, line = rings.workers[dead].shared, Lifeline.make()
-    line.note = shared.generation
+    driver, line = rings.workers[dead].driver, Lifeline.make()
+    line.note = driver.state.generation
     line.sent()
     line.close()
-    notices = broker_outage.DeathNotices(shared.context)
+    notices = broker_outage.DeathNotices(driver.context)
     notices.forked(dead, 0, line)
     notices.reaped(0, -9)
 
     def heard() -> bool:
         notices.look(rings.newest)
-        return all(dead in w.shared.dead for w in rings.workers.values() if not w.outcome)
+        return all(dead in w.driver.state.dead for w in rings.workers.values() if not w.outcome)
 
     try:
         wait_until(heard, what=f"all know of {dead}")
@@ -61,19 +61,19 @@ def test_the_others_finish_the_run_in_the_same_generation(rings: Rings, dead: st
     left = [rings.workers[name] for name in "abcd" if name not in dead]
     assert set(rings.finish([w.name for w in left])) == {calm(0, TOTAL)}
     assert all(w.applied == list(range(TOTAL)) and len(w.computed) == len(set(w.computed)) for w in left)
-    told = [(e.generation, e.without) for w in left for e in w.outlet.events if isinstance(e, RingRepaired)]
+    told = [(e.generation, e.without) for w in left for e in w.sink.events if isinstance(e, RingRepaired)]
     assert told == [(1, tuple(dead))]
-    assert left[0].outlet.records[-1].dead == len(dead)
+    assert left[0].sink.records[-1].dead == len(dead)
 
 
 def test_a_replacement_is_not_the_lead_because_the_dead_one_was(rings: Rings) -> None:
     rings.world("abcd")
     rings.finish("abcd")
-    replacement, survivor = (rings.workers[name].shared for name in "ab")
+    replacement, survivor = (rings.workers[name].driver for name in "ab")
     replacement.incarnation += 1
     survivor.without = ("a",)
-    for shared in (replacement, survivor):
-        hearing = JobEventListener(shared, SimpleNamespace(on_world=lambda *_: None), None, None)
+    for driver in (replacement, survivor):
+        hearing = JobEventListener(driver, SimpleNamespace(on_world=lambda *_: None), None, None)
         hearing.hear(SimpleNamespace(event=rings.newest, trace=""))
         assert hearing.members == ("b", "c", "d")
 
@@ -89,5 +89,5 @@ def test_the_world_that_comes_at_last_takes_over(rings: Rings) -> None:
     rings.world("acd")
     gate.set()
     assert set(rings.finish("acd")) == {calm(0, TOTAL)}
-    last = rings.workers["a"].outlet.records[-1]
+    last = rings.workers["a"].sink.records[-1]
     assert (last.generation, last.dead) == (2, 0)

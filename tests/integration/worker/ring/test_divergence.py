@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from reknit.events import RingBroken, WorkerDiverged
-from reknit.worker.collective import pieces
-from reknit.worker.collective.reduction import Reduction
-from reknit.worker.ring.majority_vote import Diverged
+from reknit.worker.collective import flat_layout
+from reknit.worker.collective.all_reduce import Reduction
+from reknit.worker.ring.verification import Diverged
 from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, calm_run, go_slowly, spoil
 from support.ring.rings import PretendWorker, wait_until
 
@@ -67,17 +67,17 @@ def test_a_partial_sum_that_arrives_other_than_it_was_sent_is_not_committed(heal
     """A bit that TCP's checksum let through: else all would get the same wrong result, and none could tell."""
     ring = heal("abc")
     spoilt = []
-    right = pieces.fold
+    right = flat_layout.add_in_order
 
     def fold(start: Any, own: Any, piece: Any, out: Any) -> None:
         right(start, own, piece, out)
         me = ring["abc"[receiver - 1]]
-        if me.shared.step == 3 and threading.current_thread() is me.engine._thread and not spoilt:
+        if me.driver.state.step == 3 and threading.current_thread() is me.ring_thread._thread and not spoilt:
             spoilt.append(3)
             out_after.append(out)
 
     out_after: list[Any] = []
-    send = Reduction._pass
+    send = Reduction._forward
 
     def spoil_on_the_wire(self: Reduction, kind: Any, number: int, coverage: int, values: Any) -> None:
         if out_after and out_after[-1] is values:
@@ -85,8 +85,8 @@ def test_a_partial_sum_that_arrives_other_than_it_was_sent_is_not_committed(heal
             values[6] ^= 2  # after its digest was taken: as a wire would do it
         send(self, kind, number, coverage, values)
 
-    monkeypatch.setattr(pieces, "fold", fold)
-    monkeypatch.setattr(Reduction, "_pass", spoil_on_the_wire)
+    monkeypatch.setattr(flat_layout, "add_in_order", fold)
+    monkeypatch.setattr(Reduction, "_forward", spoil_on_the_wire)
     ring.begin()
     assert set(ring.finish()) == {calm}
     assert spoilt == [3]
@@ -102,15 +102,15 @@ def test_a_result_that_arrives_other_than_it_was_sent_is_not_committed(heal, cal
 
     def receive(piece: Any, was: Any) -> memoryview:
         view = was(piece)
-        if a.shared.step == 3 and not spoilt:
-            spoilt.append(a.shared.step)
+        if a.driver.state.step == 3 and not spoilt:
+            spoilt.append(a.driver.state.step)
             view[5] ^= 1
         return view
 
     was = Reduction._receive
     try:
         Reduction._receive = lambda self, piece: (
-            receive(piece, lambda p: was(self, p)) if self.where.place == 0 else was(self, piece)
+            receive(piece, lambda p: was(self, p)) if self.route.place == 0 else was(self, piece)
         )
         ring.begin()
         assert set(ring.finish()) == {calm}

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import random
 import time
-from typing import Any
 
 import numpy as np
 import pytest
 
 from reknit.events import JobDoubted, WorkerDiverged
-from reknit.worker.ring.majority_vote import Diverged
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.verification import Diverged
+from support.ring.exchange import intercept
 from support.ring.healing import LONG, MOMENTS, SLOTS, calm_run, go_slowly, spoil
 from support.ring.rings import PretendWorker, wait_until
 
@@ -24,21 +25,18 @@ def test_whoever_learned_from_a_wrong_teacher_is_wrong_too(heal):
     spoilt: list[str] = []
 
     def spoil_before_copying(teacher: PretendWorker) -> None:
-        was = teacher.shared.copies.begin
-
-        def begin(step: int) -> Any:
-            if step >= 3 and not spoilt:
+        def begin(event: ev.CopyStarted) -> None:
+            if event.step >= 3 and not spoilt:
                 spoilt.append(teacher.name)
                 teacher.weights = teacher.weights.copy()
                 teacher.weights.view(np.uint32)[9] ^= 1 << 9
-            return was(step)
 
-        teacher.shared.copies.begin = begin
+        intercept(teacher.driver, ev.CopyStarted, begin)
 
     for teacher in workers:
         spoil_before_copying(teacher)
     ring.begin()
-    wait_until(lambda: workers[0].shared.step > 3)
+    wait_until(lambda: workers[0].driver.state.step > 3)
     joiner = ring.rings.add(PretendWorker("c", slots=SLOTS, total=LONG, seed=7))
     ring.names = list("abdc")
     ring.rings.world(ring.names)
@@ -51,7 +49,7 @@ def test_a_candidate_that_is_spoilt_before_it_is_let_in_begins_anew(heal):
     ring = heal("ab", LONG)
     go_slowly(ring["a"], ring["b"])
     ring.begin()
-    wait_until(lambda: ring["a"].shared.step > 3)
+    wait_until(lambda: ring["a"].driver.state.step > 3)
     joiner = PretendWorker("c", slots=SLOTS, total=LONG, seed=7)
     spoilt: list[int] = []
 
@@ -63,9 +61,14 @@ def test_a_candidate_that_is_spoilt_before_it_is_let_in_begins_anew(heal):
 
     joiner.meddle = meddle
     ring.rings.add(joiner)
-    shared = joiner.shared
+    driver = joiner.driver
     wait_until(
-        lambda: ring.told(WorkerDiverged) and not shared.learning and shared.whole and shared.main_step == shared.step,
+        lambda: (
+            ring.told(WorkerDiverged)
+            and not driver.state.syncing
+            and driver.state.has_state
+            and driver.state.training_step == driver.state.step
+        ),
         what="it is found and has caught up again",
     )
     ring.names = list("abc")
@@ -73,7 +76,7 @@ def test_a_candidate_that_is_spoilt_before_it_is_let_in_begins_anew(heal):
     assert set(ring.finish()) == {calm_run(LONG)}
     (told,) = ring.told(WorkerDiverged)
     assert (told.worker, told.observer, told.step) == ("c", "c", spoilt[0] + 1)
-    assert joiner.engine.standing._candidate.begun == 2
+    assert joiner.ring_thread.catch_up_client.restarts == 2
 
 
 def test_a_newcomer_that_differs_from_what_a_sole_worker_has_committed_makes_the_run_go_back(heal):
@@ -82,15 +85,15 @@ def test_a_newcomer_that_differs_from_what_a_sole_worker_has_committed_makes_the
     a = ring["a"]
     go_slowly(a)
     ring.begin()
-    wait_until(lambda: a.shared.step > 3)
+    wait_until(lambda: a.driver.state.step > 3)
     c = ring.rings.add(PretendWorker("c", slots=SLOTS, total=LONG, seed=7))
     wait_until(lambda: c.applied, what="it has the state")
-    spoil(a, "verified", a.shared.step + 2)
+    spoil(a, "verified", a.driver.state.step + 2)
     wait_until(lambda: c.error or a.outcome, what="it is noticed")
     assert isinstance(c.error, Diverged)
-    (told,) = (e for e in c.outlet.events if isinstance(e, JobDoubted))
+    (told,) = (e for e in c.sink.events if isinstance(e, JobDoubted))
     assert told.worker == "c"
-    assert told.step <= a.shared.step
+    assert told.step <= a.driver.state.step
     assert told.reason in str(c.error)
 
 
@@ -122,12 +125,14 @@ def test_a_storm_of_flips_deaths_and_joins_never_ends_with_wrong_bits(heal, seed
     ring.begin()
     for change in range(rng.randrange(0, 4)):
         at = rng.randrange(LONG - 10)
-        wait_until(lambda at=at: any(w.error or w.outcome or w.shared.step >= at for w in ring.rings.workers.values()))
+        wait_until(
+            lambda at=at: any(w.error or w.outcome or w.driver.state.step >= at for w in ring.rings.workers.values())
+        )
         if any(w.error or w.outcome for w in ring.rings.workers.values()):
             break
         if rng.random() < 0.5 and len(ring.names) > 2:  # what flips between two looks of one that is alone, nobody sees
             victim = rng.choice(ring.names)
-            if any(ring[n].shared.whole and ring[n].shared.step > 0 for n in ring.names if n != victim):
+            if any(ring[n].driver.state.has_state and ring[n].driver.state.step > 0 for n in ring.names if n != victim):
                 ring.names = [n for n in ring.names if n != victim]
                 ring[victim].kill()
         else:

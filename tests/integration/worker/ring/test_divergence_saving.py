@@ -9,8 +9,7 @@ import pytest
 import torch
 
 from reknit.events import CheckpointFailed, CheckpointWritten, Range
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.tracked import Tracked
 from reknit.worker.training.checkpoint.main_thread_copies import Saving
@@ -34,10 +33,10 @@ class Bench:
         self.weights = WeightsDigest(tracked.parameters(), names, lambda: [t for _, t in tracked.buffers()])
         self.optimizers = OptimizerDigest(tracked)
         self.agreed = (self.weights.take(), self.optimizers.take())
-        outlet = Memory()
-        self.told = outlet.events
-        shared = exchange("w", outlet=outlet, slots=4, total=10, checkpoint_dir=str(folder))
-        self.saving = Saving(shared, tracked, (self.weights, self.optimizers) if verify else None)
+        sink = Memory()
+        self.told = sink.events
+        driver = exchange("w", sink=sink, slots=4, total=10, checkpoint_dir=str(folder))
+        self.saving = Saving(driver, tracked, (self.weights, self.optimizers) if verify else None)
 
     def take(self) -> None:
         """The control piece of step 0 has asked for a checkpoint; step 1 begins, and the state is copied."""

@@ -9,9 +9,10 @@ from collections.abc import Callable
 import pytest
 
 from reknit.events import RingBroken
-from reknit.worker.collective.pieces import Shape
-from reknit.worker.collective.reduction import Reduction
+from reknit.worker.collective.all_reduce import Reduction
+from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.links.frames import Kind
+from reknit.worker.ring import events as ev
 from support.ring.rings import FLOATS, PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 10
@@ -59,27 +60,27 @@ class EarlyWorker(PretendWorker):
 
     def _compute(self, step: int, slot: int) -> None:
         right = self._slot(step, slot)
-        buffer = self.shared.pool.take()
+        buffer = self.driver.pool.take()
         buffer[:] = 0xAB
-        if not self.shared.early.begin(step, slot, buffer):
+        if not self.driver.partial_slot.begin(step, slot, buffer):
             buffer[:] = right
-            self.shared.put(step, slot, buffer)
+            self.driver.send(ev.SlotComputed(step, slot, buffer))
             return
         self.begun.append((step, slot))
         lie = step in self.lies
         for pieces in range(1, EARLY + 1):
             if not lie:
                 buffer[(pieces - 1) * SIZE : pieces * SIZE] = right[(pieces - 1) * SIZE : pieces * SIZE]
-            self.shared.early.advance(pieces)
+            self.driver.partial_slot.advance(pieces)
             self.between(step, slot, pieces)
         if lie:
             self.lies.discard(step)
-            self.broke.append(self.shared.early.spoil("a gradient has changed"))
-            buffer = self.shared.pool.take()
+            self.broke.append(self.driver.partial_slot.invalidate("a gradient has changed"))
+            buffer = self.driver.pool.take()
             buffer[:] = right
         buffer[EARLY * SIZE :] = right[EARLY * SIZE :]
-        self.shared.put(step, slot, buffer)
-        self.shared.early.end()
+        self.driver.send(ev.SlotComputed(step, slot, buffer))
+        self.driver.partial_slot.end()
 
     def gate_at(self, step: int, pieces: int) -> threading.Event:
         """Stop after so many pieces of the last slot of a step, until the event is set."""
@@ -87,7 +88,7 @@ class EarlyWorker(PretendWorker):
         self.paused = False
 
         def between(now: int, slot: int, given: int) -> None:
-            while (now, given) == (step, pieces) and not gate.is_set() and not self.shared.closed:
+            while (now, given) == (step, pieces) and not gate.is_set() and not self.driver.state.closed:
                 self.paused = True
                 gate.wait(0.001)
 
@@ -114,7 +115,7 @@ def add(rings: Rings, *names: str, **options) -> list[EarlyWorker]:
     made = []
     for name in names:
         worker = EarlyWorker(name, **options)
-        worker.engine._thread.name = name
+        worker.ring_thread._thread.name = name
         made.append(rings.add(worker))
     return made
 
@@ -201,7 +202,7 @@ def test_a_death_in_the_middle_of_an_early_slot(rings, calm, gated, victim):
     workers[victim].kill()
     left = [n for n in workers if n != victim]
     rings.world(left)
-    wait_until(lambda: all(workers[n].shared.generation == 2 for n in left))
+    wait_until(lambda: all(workers[n].driver.state.generation == 2 for n in left))
     gate.set()
     assert set(rings.finish(left)) == {calm}
     assert held.computed.count(held.begun[4]) == 1, "computed once"
@@ -214,7 +215,7 @@ def test_a_newcomer_in_the_middle_of_an_early_slot(rings, calm):
     wait_until(lambda: a.paused)
     add(rings, "c", seed=7)
     rings.world(["a", "b", "c"])
-    wait_until(lambda: rings.workers["b"].shared.generation == 2)
+    wait_until(lambda: rings.workers["b"].driver.state.generation == 2)
     gate.set()
     assert set(rings.finish(["a", "b", "c"])) == {calm}
 
@@ -226,7 +227,7 @@ def mended_by_hand(rings: Rings, names: list[str]) -> Callable[[], None]:
     def look() -> None:
         seen = 0
         while not ended.wait(0.001):
-            broken = [e for n in names for e in rings.workers[n].outlet.events if isinstance(e, RingBroken)]
+            broken = [e for n in names for e in rings.workers[n].sink.events if isinstance(e, RingBroken)]
             if len(broken) > seen and max(e.generation for e in broken) == rings.generation:
                 seen = len(broken)
                 rings.world(names)
@@ -251,13 +252,13 @@ def test_what_was_given_and_was_wrong_is_committed_nowhere(rings, calm, liar):
     try:
         rings.world(names)
         wait_until(lambda: workers[liar].paused)
-        wait_until(lambda: workers[liar].shared.early._given, what="some of it was given")
+        wait_until(lambda: workers[liar].driver.partial_slot._handed_out, what="some of it was given")
         gate.set()
         assert set(rings.finish(names)) == {calm}
     finally:
         end()
     assert workers[liar].broke[0] is True
-    told = {name: [e for e in workers[name].outlet.events if isinstance(e, RingBroken)] for name in names}
+    told = {name: [e for e in workers[name].sink.events if isinstance(e, RingBroken)] for name in names}
     assert any(told.values())
     # its neighbours may be heard first; then a newer world is there before it has said anything
     assert {e.error for e in told[liar]} <= {"a gradient has changed"}
@@ -275,7 +276,7 @@ def test_what_was_wrong_and_not_given_breaks_nothing(rings, calm):
     assert b.broke == [False]
     gate.set()
     assert set(rings.finish(["a", "b"])) == {calm}
-    assert not [e for w in (a, b) for e in w.outlet.events if isinstance(e, RingBroken)]
+    assert not [e for w in (a, b) for e in w.sink.events if isinstance(e, RingBroken)]
 
 
 @pytest.mark.parametrize("seed", range(6))

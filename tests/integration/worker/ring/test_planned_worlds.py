@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reknit.worker.ring import events as ev
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 6, 300
@@ -30,16 +31,16 @@ def add(rings: Rings, names: str, seed: int = 0) -> list[PretendWorker]:
 
 
 def told(rings: Rings, kind: str) -> list[object]:
-    return [e for w in rings.workers.values() for e in w.outlet.events if type(e).__name__ == kind]
+    return [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == kind]
 
 
 def test_joins_cut_nothing_off(rings, calm):
     workers = add(rings, "abc")
     rings.world(list("abc"))
-    wait_until(lambda: workers[0].shared.step > 5)
+    wait_until(lambda: workers[0].driver.state.step > 5)
     workers += add(rings, "d", seed=5)
     rings.world(list("abcd"), planned=True)
-    wait_until(lambda: all(w.shared.generation == 2 for w in workers))
+    wait_until(lambda: all(w.driver.state.generation == 2 for w in workers))
     rings.world(list("abcd"), planned=True)
     assert set(rings.finish(list("abcd"))) == {calm}
     assert not told(rings, "RingBroken")
@@ -52,16 +53,16 @@ def test_all_wait_for_the_slowest_to_hear_of_it(rings, calm):
     workers = add(rings, "abc")
     a, _, c = workers
     rings.world(list("abc"))
-    wait_until(lambda: c.shared.step > 3)
-    late, on_world = [], c.engine.on_world
-    c.engine.on_world = late.append
+    wait_until(lambda: c.driver.state.step > 3)
+    late, on_world = [], c.ring_thread.on_world
+    c.ring_thread.on_world = late.append
     rings.world(list("abc"), planned=True)
-    c.engine.on_world = on_world
-    at = a.shared.step
-    wait_until(lambda: a.shared.step > at + 10)
-    assert {w.shared.generation for w in workers} == {1}
-    c.engine.on_world(*late)
-    wait_until(lambda: all(w.shared.generation == 2 for w in workers))
+    c.ring_thread.on_world = on_world
+    at = a.driver.state.step
+    wait_until(lambda: a.driver.state.step > at + 10)
+    assert {w.driver.state.generation for w in workers} == {1}
+    c.ring_thread.on_world(*late)
+    wait_until(lambda: all(w.driver.state.generation == 2 for w in workers))
     assert set(rings.finish(list("abc"))) == {calm}
     assert not told(rings, "RingBroken")
 
@@ -73,9 +74,9 @@ def test_a_break_before_the_switch_goes_over_at_once(rings, calm):
     gate = c.pause_at(5)
     wait_until(lambda: c.paused)
     rings.world(list("abc"), planned=True)
-    assert {a.shared.upcoming.generation, b.shared.upcoming.generation} == {2}
-    a.engine.neighbours.following.abort()
-    wait_until(lambda: b.shared.generation == 2, what="who sees the break has gone over")
+    assert {a.driver.state.pending_world.generation, b.driver.state.pending_world.generation} == {2}
+    a.ring_thread.links.following.abort()
+    wait_until(lambda: b.driver.state.generation == 2, what="who sees the break has gone over")
     gate.set()  # c computes what the step needs from it anyway, then it sees that its links are closed
     assert set(rings.finish(list("abc"))) == {calm}
 
@@ -91,17 +92,16 @@ def test_a_death_before_the_switch_overrides_it(rings, calm):
     rings.world(list("ca"))
     gate.set()
     assert set(rings.finish(list("ac"))) == {calm}
-    assert a.shared.generation == c.shared.generation == 3
+    assert a.driver.state.generation == c.driver.state.generation == 3
 
 
 def test_who_leaves_goes_at_the_switch(rings, calm):
     workers = add(rings, "abc")
     b = workers[1]
     rings.world(list("abc"))
-    wait_until(lambda: b.shared.step > 3)
-    with b.shared.cv:
-        b.shared.leaving = "asked"
-    wait_until(lambda: b.shared.leaving == "idle")
+    wait_until(lambda: b.driver.state.step > 3)
+    b.driver.send(ev.LeaveRequested("asked"))
+    wait_until(lambda: b.driver.state.drained)
     rings.world(list("ac"), planned=True)
     wait_until(lambda: b.outcome.startswith("left"))
     assert set(rings.finish(list("ac"))) == {calm}
@@ -116,7 +116,7 @@ def test_planned_at_the_end_of_the_run(rings, calm):
     a, b = workers
     rings.world(list("ab"))
     gate = b.pause_at(TOTAL - 1)
-    wait_until(lambda: b.paused and a.shared.step == TOTAL - 1)
+    wait_until(lambda: b.paused and a.driver.state.step == TOTAL - 1)
     workers += add(rings, "c", seed=3)
     rings.world(list("abc"), planned=True)
     gate.set()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import os
 import random
@@ -10,9 +9,11 @@ import threading
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from reknit.worker.ring.tasks import Result
+from reknit.worker.ring import events as ev
+from support.ring.exchange import intercept
 from support.ring.rings import PretendWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 12
@@ -66,7 +67,7 @@ def test_a_join_in_the_middle(rings, calm):
     rings.world(["a", "b", "c"])
     gate.set()
     assert set(rings.finish(["a", "b", "c"])) == {calm}
-    assert c.applied or c.shared.main_step == TOTAL
+    assert c.applied or c.driver.state.training_step == TOTAL
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -142,9 +143,8 @@ def test_a_drained_worker_leaves_at_a_step_boundary(rings, calm):
     later = rings.workers["c"].pause_at(6)
     gate.set()
     b = rings.workers["b"]
-    with b.shared.cv:
-        b.shared.leaving = "asked"
-    wait_until(lambda: b.shared.leaving == "idle")
+    b.driver.send(ev.LeaveRequested("asked"))
+    wait_until(lambda: b.driver.state.drained)
     rings.world(["a", "c"])
     later.set()
     wait_until(lambda: b.outcome.startswith("left"))
@@ -162,9 +162,9 @@ def test_many_world_changes_leave_no_residue(rings, changes):
     for change in range(changes):
         rings.world(names if change % 2 == 0 else ["a", "b"])
         here = [rings.workers[n] for n in (names if change % 2 == 0 else ["a", "b"])]
-        now = rings.workers["a"].shared.step
+        now = rings.workers["a"].driver.state.step
         wait_until(
-            lambda here=here, now=now: all(w.shared.current and w.shared.step >= now + 1 for w in here),
+            lambda here=here, now=now: all(w.driver.state.up_to_date and w.driver.state.step >= now + 1 for w in here),
             what=f"a step after change {change}",
         )
         if change % 2 == 1:
@@ -174,7 +174,7 @@ def test_many_world_changes_leave_no_residue(rings, changes):
     first, last = counts[: len(counts) // 2], counts[len(counts) // 2 :]
     assert max(f for f, _ in last) <= max(f for f, _ in first) + 2
     assert max(t for _, t in last) <= max(t for _, t in first) + 2
-    assert rings.workers["a"].engine.links_made == changes
+    assert rings.workers["a"].driver.state.connections == changes
     assert not any(w.error for w in rings.workers.values())
 
 
@@ -198,14 +198,14 @@ def test_a_storm_of_kills_joins_and_evictions_keeps_the_bits(rings, seed):
     ]
 
     def begun(names) -> bool:
-        return any(rings.workers[n].shared.current and rings.workers[n].shared.step > 0 for n in names)
+        return any(rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0 for n in names)
 
     rings.world(here)
     history = [f"begin {here}"]
     beside: list[str] = []
     for _ in range(rng.randrange(4, 12)):
         until, deadline = rng.randrange(total), time.monotonic() + rng.random() * 0.02
-        while time.monotonic() < deadline and all(rings.workers[n].shared.step < until for n in here):
+        while time.monotonic() < deadline and all(rings.workers[n].driver.state.step < until for n in here):
             time.sleep(0.0005)
         if any(rings.workers[n].outcome for n in here):
             break
@@ -240,12 +240,12 @@ def test_a_storm_of_kills_joins_and_evictions_keeps_the_bits(rings, seed):
         if event == "reorder":
             rng.shuffle(here)
         planned = event in ("join", "same", "reorder", "let in") and rng.random() < 0.6
-        history.append(f"{event} {victim} {planned}: {here} {[(n, rings.workers[n].shared.step) for n in here]}")
+        history.append(f"{event} {victim} {planned}: {here} {[(n, rings.workers[n].driver.state.step) for n in here]}")
         rings.world(here, planned=planned)
     rings.world(here)
-    over = [rings.workers[n].shared.generation for n in here if rings.workers[n].outcome]
+    over = [rings.workers[n].driver.state.generation for n in here if rings.workers[n].outcome]
     if over:  # over before the last ones came (back): the job tells those so
-        here = [n for n in here if rings.workers[n].outcome or rings.workers[n].shared.generation == max(over)]
+        here = [n for n in here if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)]
     got = set(rings.finish(here))
     wrong = [
         f"{w.name}: " + " | ".join(w.trail[: i + 1][-60:])
@@ -263,18 +263,17 @@ def test_a_wrong_result_on_one_worker_is_found_at_the_next_step_and_healed(rings
     for n in names:
         rings.add(PretendWorker(n, slots=SLOTS, total=TOTAL))
     b = rings.workers["b"]
-    right = b.shared.complete
 
-    def wrong(result: Result) -> None:
-        if result.of.step == 5 and b.shared.generation == 1:
-            result.buffer[100] ^= 64
-            result.of = dataclasses.replace(result.of, chain=result.of.chain ^ 1)
-        right(result)
+    def corrupt(event: ev.AllReduceFinished) -> ev.AllReduceFinished:
+        if (b.driver.state.step, b.driver.state.generation) != (5, 1):
+            return event
+        event.buffer[100] ^= 64
+        return msgspec.structs.replace(event, chain=event.chain ^ 1)
 
-    b.shared.complete = wrong
+    intercept(b.driver, ev.AllReduceFinished, corrupt)
     rings.world(names)
-    wait_until(lambda: any(type(e).__name__ == "RingBroken" for w in rings.workers.values() for e in w.outlet.events))
-    told = [e for w in rings.workers.values() for e in w.outlet.events if type(e).__name__ == "RingBroken"]
+    wait_until(lambda: any(type(e).__name__ == "RingBroken" for w in rings.workers.values() for e in w.sink.events))
+    told = [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == "RingBroken"]
     assert any(e.diverged for e in told)
     rings.world(names)
     assert set(rings.finish(names)) == {calm}

@@ -138,7 +138,7 @@ def test_workers_that_disagree_after_each_restart_end_the_run_with_what_the_scri
     for attempt in range(2, 6):
         assert town.end is None
         for name in ("a-0", "b-0"):
-            town.failed(name, "reknit.worker.ring.majority_vote.Diverged: the workers hold different weights", attempt)
+            town.failed(name, "reknit.worker.ring.verification.Diverged: the workers hold different weights", attempt)
         town.run(0.5)
         if town.end is None:
             town.register("a-0", attempt)

@@ -12,10 +12,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.worker.collective import ordered_fold, pieces
-from reknit.worker.collective.ordered_fold import Folded, OrderedFold, leaving
-from reknit.worker.collective.pieces import Section, Shape
-from reknit.worker.collective.reduction import Route
+from reknit.worker.collective import flat_layout, group_transport
+from reknit.worker.collective.all_reduce import Route
+from reknit.worker.collective.flat_layout import Section, Shape
+from reknit.worker.collective.group_transport import OrderedReduce, ReduceSummary, outgoing_chunks
 
 SHAPE = Shape((Section("f4", 0, 400, gradients=360), Section("f8", 400, 448, gradients=16), Section("raw", 448, 464)))
 HOST = torch.device("cpu")
@@ -65,20 +65,20 @@ def slot(number: int, *, special: float = 0.0) -> np.ndarray:
 def plain(slots: Sequence[np.ndarray]) -> bytes:
     """The fold of docs/ring.md, in one go."""
     result = SHAPE.empty()
-    for piece in SHAPE.pieces():
-        pieces.fold(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
+    for piece in SHAPE.chunks():
+        flat_layout.add_in_order(slots[0][piece.start : piece.end], slots[1:], piece, result[piece.start : piece.end])
     return result.tobytes()
 
 
-def folded(owned: Sequence[int], size: int, slots: Sequence[np.ndarray]) -> tuple[set[bytes], list[Folded]]:
+def folded(owned: Sequence[int], size: int, slots: Sequence[np.ndarray]) -> tuple[set[bytes], list[ReduceSummary]]:
     """Fold in a ring of `size`, of which the first have so many slots each; everybody's result."""
-    group, results, told = Lockstep(size), [SHAPE.empty() for _ in range(size)], [Folded(b"", b"", True)] * size
+    group, results, told = Lockstep(size), [SHAPE.empty() for _ in range(size)], [ReduceSummary(b"", b"", True)] * size
 
     def one(rank: int) -> None:
         before = sum(owned[:rank])
         own = slots[before : before + owned[rank]] if rank < len(owned) else []
         where = Route(rank, len(owned) - 1, size, before, len(own))
-        todo = OrderedFold(where, SHAPE, own, results[rank], device=HOST)
+        todo = OrderedReduce(where, SHAPE, own, results[rank], device=HOST)
         told[rank] = todo.run(group.member(rank) if size > 1 else None)
 
     threads = [threading.Thread(target=one, args=(rank,), daemon=True) for rank in range(size)]
@@ -98,14 +98,14 @@ def folded(owned: Sequence[int], size: int, slots: Sequence[np.ndarray]) -> tupl
 )
 def test_the_bits_of_the_plain_fold(owned: list[int], spares: int, piece: int) -> None:
     slots = [slot(number) for number in range(sum(owned))]
-    before, ordered_fold.PIECE = ordered_fold.PIECE, piece
+    before, group_transport.CHUNK_BYTES = group_transport.CHUNK_BYTES, piece
     try:
         results, told = folded(owned, len(owned) + spares, slots)
     finally:
-        ordered_fold.PIECE = before
+        group_transport.CHUNK_BYTES = before
     assert results == {plain(slots)}
     for one, other in itertools.pairwise(told[: len(owned)]):
-        assert one.sent == other.got
+        assert one.sent == other.received
         assert len(one.sent) > 8
     assert all(one.finite for one in told)
 
@@ -122,5 +122,5 @@ def test_each_piece_comes_to_everybody_once_in_each_form(last: int, spares: int,
     size = last + 1 + spares
     where = Route(0, last, size, 0, 1)
     ticks = range(count + 2 * size)
-    sent = [(n, tick - n) for tick in ticks for at in range(size) for n in leaving(tick, at, where, count)]
+    sent = [(n, tick - n) for tick in ticks for at in range(size) for n in outgoing_chunks(tick, at, where, count)]
     assert sorted(sent) == [(n, way) for n in range(count) for way in range(last + size - 1)]

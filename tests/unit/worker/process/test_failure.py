@@ -18,7 +18,7 @@ class Run:
     """What a session knows of its run, and when it is closed."""
 
     def __init__(self, said: list[Any]) -> None:
-        self.shared = types.SimpleNamespace(incarnation=77)
+        self.shared = types.SimpleNamespace(state=types.SimpleNamespace(incarnation=77))
         self.slots = types.SimpleNamespace(step=4, slot=1, samples=(8, 9))
         self.ending = types.SimpleNamespace(left_loop=lambda _asked: said.append("well"))
         self.stopping = False

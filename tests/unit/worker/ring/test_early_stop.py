@@ -8,7 +8,7 @@ import pytest
 from reknit.sampling.micro_batch_assignment import covers, split
 from reknit.worker.collective import step_agreement
 from reknit.worker.collective.step_agreement import NEVER, Settled, StepRequests
-from reknit.worker.ring import early_stop
+from reknit.worker.ring import recovery
 
 RING = ["a", "b", "c"]
 
@@ -32,7 +32,7 @@ def settled(*wishes: StepRequests) -> Settled:
     told = step_agreement.decode(step_agreement.encode(merged))
     assert told == merged
     owners = split(8, RING)
-    decided = early_stop.settle(merged, owners, 8, generation=1, ring=RING, current=RING)
+    decided = recovery.settle_step(merged, owners, 8, generation=1, ring=RING, current=RING)
     assert step_agreement.decode(step_agreement.encode(decided)) == decided
     return decided
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.worker.ring.majority_vote import Ballot, Diverged, Wrong, minority, weigh
+from reknit.worker.ring.verification import Ballot, Diverged, Mismatch, majority_vote, minority
 
 
 def ballots(text: str) -> list[Ballot]:
@@ -14,7 +14,7 @@ def ballots(text: str) -> list[Ballot]:
     found = []
     for word in text.split():
         worker, _, said = word.partition("=")
-        found.append(Ballot(worker, int(said.rstrip("~")), vouched="~" not in said))
+        found.append(Ballot(worker, int(said.rstrip("~")), verified="~" not in said))
     return found
 
 
@@ -22,7 +22,7 @@ def test_where_most_places_differ_the_script_has_done_it() -> None:
     ours, flipped, stepped = 0x0102030405060708, 0x0102030405060799, 0x1112131415161708
     others = [Ballot("a", 1, sketch=ours), Ballot("b", 1, sketch=ours)]
     for sketch, by in ((flipped, "majority"), (stepped, "script"), (0, "majority")):
-        (wrong,) = weigh("weights", "in step 5", [*others, Ballot("c", 2, sketch=sketch)]).wrong
+        (wrong,) = majority_vote("weights", "in step 5", [*others, Ballot("c", 2, sketch=sketch)]).wrong
         assert (wrong.worker, wrong.by) == ("c", by)
 
 
@@ -47,11 +47,11 @@ def test_where_most_places_differ_the_script_has_done_it() -> None:
 def test_table(said, right, wrong):
     if wrong is None:
         with pytest.raises(Diverged, match="no majority"):
-            weigh("weights", "in step 7", ballots(said))
+            majority_vote("weights", "in step 7", ballots(said))
         assert minority("weights", "in step 7", ballots(said)) == ()
         return
-    verdict = weigh("weights", "in step 7", ballots(said))
-    assert (verdict.right, " ".join(w.worker for w in verdict.wrong), verdict.ask) == (right, wrong, ())
+    verdict = majority_vote("weights", "in step 7", ballots(said))
+    assert (verdict.right, " ".join(w.worker for w in verdict.wrong), verdict.need_digest) == (right, wrong, ())
     assert all(w.right == right and w.what == "weights" for w in verdict.wrong)
 
 
@@ -65,22 +65,24 @@ def test_table(said, right, wrong):
     ],
 )
 def test_who_has_not_told_is_asked_when_it_matters(said, ask):
-    verdict = weigh("weights", "in step 7", ballots(said))
-    assert (" ".join(verdict.ask), verdict.right, verdict.wrong) == (ask, 0, ())
+    verdict = majority_vote("weights", "in step 7", ballots(said))
+    assert (" ".join(verdict.need_digest), verdict.right, verdict.wrong) == (ask, 0, ())
 
 
 def test_nobody_is_asked_who_cannot_turn_it():
-    assert weigh("weights", "", ballots("a=1 b=1 c=1 d=2 e=0")).wrong == (Wrong("d", "weights", 2, 1, "majority"),)
+    assert majority_vote("weights", "", ballots("a=1 b=1 c=1 d=2 e=0")).wrong == (
+        Mismatch("d", "weights", 2, 1, "majority"),
+    )
 
 
 def test_all_are_named_when_nobody_can_tell():
     with pytest.raises(Diverged, match=r"in step 7 .*a 0000000000000001, b 0000000000000002"):
-        weigh("weights", "in step 7", ballots("a=1 b=2"))
+        majority_vote("weights", "in step 7", ballots("a=1 b=2"))
 
 
 def test_it_is_said_how_it_is_known():
-    (wrong,) = weigh("result", "", ballots("a=1 b=2 c=1")).wrong
-    assert wrong.words(7) == "b held another result in step 7 than the majority"
+    (wrong,) = majority_vote("result", "", ballots("a=1 b=2 c=1")).wrong
+    assert wrong.describe(7) == "b held another result in step 7 than the majority"
 
 
 anybody = st.lists(
@@ -94,10 +96,10 @@ anybody = st.lists(
 def test_the_order_of_the_members_does_not_matter(members, rng):
     def told(some):
         try:
-            verdict = weigh("weights", "", some)
+            verdict = majority_vote("weights", "", some)
         except Diverged:
             return "nobody can tell"
-        return verdict.right, set(verdict.wrong), set(verdict.ask)
+        return verdict.right, set(verdict.wrong), set(verdict.need_digest)
 
     shuffled = list(members)
     rng.shuffle(shuffled)
@@ -107,13 +109,13 @@ def test_the_order_of_the_members_does_not_matter(members, rng):
 @given(anybody)
 def test_a_verdict_names_whoever_differs_and_leaves_somebody(members):
     try:
-        verdict = weigh("weights", "", members)
+        verdict = majority_vote("weights", "", members)
     except Diverged:
         assert len({b.digest for b in members if b.digest}) > 1
         return
-    if verdict.ask:
+    if verdict.need_digest:
         silent = {b.worker for b in members if not b.digest}
-        assert set(verdict.ask) <= silent
+        assert set(verdict.need_digest) <= silent
         return
     assert {w.worker for w in verdict.wrong} == {b.worker for b in members if b.digest not in (0, verdict.right)}
     told = [b for b in members if b.digest]
@@ -128,14 +130,14 @@ def test_fewer_than_half_of_the_witnesses_never_win(size, data):
     members = [Ballot(f"r{i}", 1) for i in range(size - wrong_ones)]
     members += [Ballot(f"w{i}", data.draw(st.integers(2, 4))) for i in range(wrong_ones)]
     copies = data.draw(st.lists(st.sampled_from([m.digest for m in members]), max_size=6))
-    members += [Ballot(f"c{i}", digest, vouched=False) for i, digest in enumerate(copies)]
+    members += [Ballot(f"c{i}", digest, verified=False) for i, digest in enumerate(copies)]
     silent = data.draw(st.lists(st.sampled_from(members), max_size=3, unique=True))
-    members = [Ballot(b.worker, 0, b.vouched) if b in silent else b for b in members]
+    members = [Ballot(b.worker, 0, b.verified) if b in silent else b for b in members]
     try:
-        verdict = weigh("weights", "", members)
+        verdict = majority_vote("weights", "", members)
     except Diverged:
         raise AssertionError("the honest are more than half") from None
-    if verdict.ask:
+    if verdict.need_digest:
         assert silent
     elif verdict.right:
         told = {b.digest for b in members if b.digest}
@@ -146,9 +148,9 @@ def test_fewer_than_half_of_the_witnesses_never_win(size, data):
 def test_asking_ends(members):
     """Once all that are asked have told, nobody is asked again."""
     try:
-        verdict = weigh("weights", "", members)
-        if verdict.ask:
-            told = [Ballot(b.worker, b.digest or 1, b.vouched) for b in members]
-            assert weigh("weights", "", told).ask == ()
+        verdict = majority_vote("weights", "", members)
+        if verdict.need_digest:
+            told = [Ballot(b.worker, b.digest or 1, b.verified) for b in members]
+            assert majority_vote("weights", "", told).need_digest == ()
     except Diverged:
         pass

@@ -10,33 +10,31 @@ from hypothesis import strategies as st
 from reknit.events import Range
 from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective import redundant_computation
-from reknit.worker.collective.pieces import Section, Shape
+from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.collective.redundant_computation import (
-    EVERY,
-    TRIES,
-    Try,
+    ATTEMPTS,
+    INTERVAL,
+    Attempt,
     Verdict,
     checks,
+    describe,
     due,
+    evaluate,
     gradient_digest,
-    weigh,
-    words,
 )
-from reknit.worker.collective.resend_result import Committed
-from reknit.worker.collective.step_agreement import Settled
-from reknit.worker.ring.audit_tasks import Auditing
+from reknit.worker.collective.step_agreement import Committed, Settled
 from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")
 
 
-def tries(**had: str) -> list[Try]:
+def tries(**had: str) -> list[Attempt]:
     """`a="x1 x1 x2"`: three tries of worker a, a letter for the batch, a digit for the gradient.
 
     `-`: left out; `+`: it has come later, and was not compared yet.
     """
     return [
-        Try(2, worker, ord(one[0]), ord(one[1]), left_out="-" in one, new="+" in one)
+        Attempt(2, worker, ord(one[0]), ord(one[1]), left_out="-" in one, new="+" in one)
         for worker, said in had.items()
         for one in said.split()
     ]
@@ -76,20 +74,22 @@ def tries(**had: str) -> list[Try]:
     ],
 )
 def test_whose_fault_it_is(had: dict[str, str], cause: str, wrong: tuple[str, ...]) -> None:
-    verdict = weigh(tries(**had), tuple(had))
+    verdict = evaluate(tries(**had), tuple(had))
     assert (verdict.cause, verdict.wrong) == (cause, wrong)
     assert verdict.commits == (cause in ("", "chance"))
     if wrong and cause != "unknown":
         assert verdict.right not in wrong
         assert verdict.right in had
     if cause not in ("", "contested"):
-        assert "slot 2 of step 7 (samples 1, 2)" in words(verdict, 7, (1, 2))
+        assert "slot 2 of step 7 (samples 1, 2)" in describe(verdict, 7, (1, 2))
 
 
 def test_all_slots_that_agree_are_counted() -> None:
-    both = [Try(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
-    assert weigh(both, ("a", "b")) == Verdict(checked=2)
-    assert weigh([*both, Try(1, "a", 1, 1), Try(1, "a", 1, 1)], ("a", "b")).checked == 2, "itself is nobody else"
+    both = [Attempt(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
+    assert evaluate(both, ("a", "b")) == Verdict(checked=2)
+    assert evaluate([*both, Attempt(1, "a", 1, 1), Attempt(1, "a", 1, 1)], ("a", "b")).checked == 2, (
+        "itself is nobody else"
+    )
 
 
 @given(workers=st.integers(1, 9), slots=st.integers(1, 20), used=st.integers(1, 20), turn=st.integers(0, 400))
@@ -97,7 +97,7 @@ def test_each_worker_checks_another_and_is_checked(workers: int, slots: int, use
     owners = [r for r in split(slots, [f"w{n}" for n in range(workers)]) if r.end > r.first]
     used = min(used, slots)
     busy = {r.worker for r in owners if r.first < min(r.end, used)}
-    found = checks(turn * EVERY, owners, used)
+    found = checks(turn * INTERVAL, owners, used)
     assert {c.checker for c in found} == {c.owner for c in found} == busy
     assert all((c.checker != c.owner) == (len(busy) > 1) for c in found)
     for check in found:
@@ -106,10 +106,10 @@ def test_each_worker_checks_another_and_is_checked(workers: int, slots: int, use
 
 
 def test_it_is_said_what_was_not_compared() -> None:
-    verdict = weigh(tries(a="x1 x1 x1", b="x2 x2 x2", c="x1 x1 x1"), ABC)
-    said = words(verdict, EVERY, (1,), compared=128)
-    assert said.endswith(f"What b computed in steps 129 to {EVERY - 1} was compared by nobody")
-    assert "compared by nobody" not in words(verdict, 1, (1,), compared=0)
+    verdict = evaluate(tries(a="x1 x1 x1", b="x2 x2 x2", c="x1 x1 x1"), ABC)
+    said = describe(verdict, INTERVAL, (1,), compared=128)
+    assert said.endswith(f"What b computed in steps 129 to {INTERVAL - 1} was compared by nobody")
+    assert "compared by nobody" not in describe(verdict, 1, (1,), compared=0)
 
 
 def owned(*workers: str) -> tuple[Range, ...]:
@@ -121,14 +121,14 @@ def test_all_agree_on_whose_first_steps_are_looked_at() -> None:
     crews = [*["a b"] * 9, *["a b c"] * 6, *["a b"] * 5, *["a b c"] * 9]
     began: dict[str, list[int]] = {}
     for worker, first in (("a", 0), ("c", 5)):
-        auditing = Auditing(exchange(worker, slots=8, total=100))
+        auditing = exchange(worker, slots=8, total=100).state.audit
         for step in range(first, len(crews) - 1):
             here, then = (owned(*crews[at].split()) for at in (step, step + 1))
             if step == 19:  # a world that nobody had planned: the newcomer is only seen in the step itself
                 then = here
             auditing.follow(Committed(step, 1, here, Settled(then, audit=Verdict(checked=1)), 0, 0))
-            began.setdefault(worker, []).append(auditing.began)
-        assert auditing.compared == len(crews) - 2
+            began.setdefault(worker, []).append(auditing.start_step)
+        assert auditing.last_compared == len(crews) - 2
     assert began["a"][8:20] == began["c"][3:15] == [9] * 11 + [9]
     assert began["a"][20:] == began["c"][15:] == [20] * 8
     assert [step for step in range(9, 30) if due(step, 9)] == [9, 10, 11, 13, 17, 25]
@@ -136,34 +136,37 @@ def test_all_agree_on_whose_first_steps_are_looked_at() -> None:
 
 def test_nobody_is_said_to_have_computed_what_was_before_it() -> None:
     """A run goes on from a checkpoint at step 1000; `c` comes in step 1005, of which slots are compared."""
-    auditing = Auditing(exchange("a", slots=8, total=2000))
-    assert auditing.compared_of(["a"], 1000) == 999
+    auditing = exchange("a", slots=8, total=2000).state.audit
+    assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
         auditing.follow(Committed(step, 1, owned("a", "b"), Settled(owned("a", "b")), 0, 0))
-    assert auditing.compared_of(["a", "b"], 1005) == 999
-    assert auditing.compared_of(["c"], 1005) == 1004
+    assert auditing.last_verified_step(["a", "b"], 1005) == 999
+    assert auditing.last_verified_step(["c"], 1005) == 1004
 
 
 def test_a_newcomer_is_new_until_a_slot_of_it_was_compared() -> None:
-    shared = exchange("a", slots=8, total=100)
-    auditing = Auditing(shared)
-    assert not auditing.new
-    auditing.forget()
+    driver = exchange("a", slots=8, total=100)
+    auditing = driver.state.audit
+    assert not auditing.unproven
+    auditing.reset_for_sync()
     for step, mine in ((0, False), (1, True)):
-        assert auditing.new
-        shared.step = step
+        assert auditing.unproven
+        driver.state.step = step
         if mine:
-            auditing.note(step, Try(0, "a", 1, 1))
+            auditing.record(step, 0, 1, 1)
         auditing.follow(Committed(step, 1, owned("a", "b"), Settled(owned("a", "b"), audit=Verdict(checked=2)), 0, 0))
-    assert not auditing.new
+    assert not auditing.unproven
 
 
 def test_everybody_meets_everybody_in_time() -> None:
     owners = split(8, ABC)
-    met = {(c.checker, c.owner) for step in range(3 * EVERY) if due(step) for c in checks(step, owners, 8)}
+    met = {(c.checker, c.owner) for step in range(3 * INTERVAL) if due(step) for c in checks(step, owners, 8)}
     assert met == {(a, b) for a in ABC for b in ABC if a != b}
-    assert sum(map(due, range(100 * EVERY))) <= 100 + redundant_computation.FIRST + (100 * EVERY).bit_length()
-    assert TRIES >= 2
+    assert (
+        sum(map(due, range(100 * INTERVAL)))
+        <= 100 + redundant_computation.INITIAL_STEPS + (100 * INTERVAL).bit_length()
+    )
+    assert ATTEMPTS >= 2
 
 
 def test_gradient_digest_covers_only_gradients() -> None:

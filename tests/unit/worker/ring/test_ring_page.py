@@ -8,10 +8,10 @@ import pytest
 
 from reknit.events import Range
 from reknit.sampling import micro_batch_assignment
-from reknit.worker.collective.reduction import route
+from reknit.worker.collective.all_reduce import route
 from reknit.worker.links.frames import HEADER, PIECE
-from reknit.worker.ring import recovery_decision
-from reknit.worker.ring.recovery_decision import Entry
+from reknit.worker.ring import recovery
+from reknit.worker.ring.recovery import Report
 
 SLOTS = 8
 
@@ -41,21 +41,21 @@ def way(ring: tuple[str, ...], owners: tuple[Range, ...]) -> str:
     return "\n".join(lines)
 
 
-def entry(worker: str, held: int, owners: tuple[Range, ...], **more: object) -> Entry:
+def entry(worker: str, held: int, owners: tuple[Range, ...], **more: object) -> Report:
     given: dict[str, object] = {"role": "active", "current": True, "result": True, **more}
-    return Entry(worker=worker, incarnation=1, held=held, owners=owners, **given)  # type: ignore[arg-type]
+    return Report(worker=worker, incarnation=1, held=held, owners=owners, **given)  # type: ignore[arg-type]
 
 
-def call(*entries: Entry) -> str:
+def call(*entries: Report) -> str:
     """A roll call: what each says, and what all decide."""
-    decision = recovery_decision.decide(entries, SLOTS, 5)
+    decision = recovery.plan_recovery(entries, SLOTS, 5)
     lines = [f"{'':<5}{'holds':>7}{'computed':>12}   then owns"]
     owned = {r.worker: f"{r.first}..{r.end - 1}" for r in decision.owners}
     for e in entries:
         computed = ", ".join(map(str, e.computed)) or "-"
         state = str(e.held) if e.current else "nothing"
         lines.append(f"{e.worker:<5}{state:>7}{computed:>12}   {owned.get(e.worker, '-')}")
-    return "\n".join([*lines, decision.words])
+    return "\n".join([*lines, decision.description])
 
 
 def pictures() -> dict[str, str]:

@@ -12,7 +12,7 @@ from reknit.events import Range
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.collective import step_agreement
-from reknit.worker.collective.means import fold
+from reknit.worker.collective.means import ordered_means
 from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote, StepRequests
 
 RING = ("w0", "w1", "w2")
@@ -38,7 +38,7 @@ def test_means_are_the_same_bits_for_every_split_and_order_of_merging() -> None:
 
 def test_a_metric_counts_where_it_was_given() -> None:
     notes = (SlotNote(0, {"a": (2.0, 1.0)}), SlotNote(1, {"b": (3.0, 2.0)}), SlotNote(2, {"c": (0.0, 0.0)}))
-    means = fold(note.metrics for note in notes)
+    means = ordered_means(note.metrics for note in notes)
     assert (means["a"], means["b"]) == (2.0, 1.5)
     assert math.isnan(means["c"])
 

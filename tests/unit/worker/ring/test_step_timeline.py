@@ -6,11 +6,11 @@ from itertools import pairwise
 
 import torch
 
-from reknit.worker.ring.step_timeline import StepTold, Timeline, is_told
+from reknit.worker.ring.step_timeline import StepTrace, Timeline, is_traced
 
 
 def test_few_steps_are_told_and_the_newest_is_never_long_ago() -> None:
-    told = [step for step in range(20_000) if is_told(step)]
+    told = [step for step in range(20_000) if is_traced(step)]
     assert told[:11] == [10, 20, 30, 40, 50, 60, 70, 80, 90, 100, 120]
     assert {1000, 1200, 10_000, 12_000} <= set(told)
     assert 1020 not in told
@@ -31,7 +31,7 @@ def step(timeline: Timeline, number: int, slots: int, *, backward: bool = True) 
 
 
 def test_a_told_step_has_its_phases_one_after_the_other_and_the_optimizer_within() -> None:
-    told: list[StepTold] = []
+    told: list[StepTrace] = []
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
     timeline = Timeline(told.append, [optimizer])
     for number in range(30):
@@ -57,7 +57,7 @@ def test_a_told_step_has_its_phases_one_after_the_other_and_the_optimizer_within
 
 
 def test_a_worker_that_computed_nothing_or_missed_steps_tells_nothing() -> None:
-    told: list[StepTold] = []
+    told: list[StepTrace] = []
     timeline = Timeline(told.append)
     for number in range(15):
         step(timeline, number, 0)

@@ -103,15 +103,15 @@ def test_a_change_after_pieces_were_given_breaks_the_ring_and_ends_overlap(scrip
             continue
         # the engine takes its pieces during the backward, as soon as they are there
         hook = desk.model[0].weight.register_post_accumulate_grad_hook(desk.look)
-        held = desk.shared.early._buffer
+        held = desk.shared.partial_slot._buffer
         handed_in = desk.slot(sometimes)
         hook.remove()
         assert handed_in is not held
         assert handed_in.tobytes() == right, "what is reduced again is right"
         assert desk.broken == [7], "the links of that reduction's generation"
-        assert "after backward has finished it" in desk.shared.early.spoilt
+        assert "after backward has finished it" in desk.shared.partial_slot.invalidated
         with pytest.raises(LinkBroken, match="reduced again without"):
-            desk.shared.early.ready(0)
+            desk.shared.partial_slot.ready(0)
     assert desk.given[LEARNING] > 0
     assert desk.given[changed + 1 :] == [0] * (steps - changed - 1)
     assert not desk.arrivals.possible
@@ -126,5 +126,5 @@ def test_a_change_before_any_piece_was_taken_breaks_nothing():
         desk.begin()
         assert desk.slot(clipped if step == LEARNING else plain).tobytes() == right
     assert desk.broken == []
-    assert desk.shared.early.spoilt == ""
+    assert desk.shared.partial_slot.invalidated == ""
     assert not desk.arrivals.possible

@@ -7,20 +7,19 @@ from typing import Any
 
 import torch
 
-from reknit.worker.collective.redundant_computation import Try
+from reknit.worker.ring import events as ev
 from reknit.worker.training.micro_batch_loop import Slots
 
 
-def told(*, at_its_beginning: bool) -> list[Try]:
+def told(*, at_its_beginning: bool) -> list[ev.SlotAudited]:
     """Somebody dies while a slot is computed: from then on it is looked at."""
-    noted: list[Try] = []
+    noted: list[ev.SlotAudited] = []
     looks = iter([at_its_beginning, True])
     slots: Any = Slots.__new__(Slots)
     slots._shared = SimpleNamespace(
         worker="w",
-        looks_at=lambda *_: next(looks),
-        audited=lambda _step, one: noted.append(one),
-        auditing=SimpleNamespace(contested=-1, shared_errors=set(), caught="", new=False),
+        is_audited=lambda *_: next(looks),
+        send=noted.append,
     )
     slots._batches = SimpleNamespace(
         samples=lambda *_: (1,), far=lambda *_: False, fetch=lambda *_: torch.ones(1), size=1, doubt=""

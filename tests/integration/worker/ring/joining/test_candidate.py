@@ -12,7 +12,8 @@ import pytest
 
 from reknit.events import Member
 from reknit.worker.links import peer_connection
-from reknit.worker.ring.joining.result_backlog_limit import Limit
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.joining.catch_up_server import BacklogLimit
 from support.ring.fault_proxy import Meddler
 from support.ring.feeds import Course, PretendMember, Truth
 from support.ring.rings import wait_until
@@ -58,7 +59,7 @@ def test_many_candidates_at_once_all_catch_up_and_share_the_load(course):
     for c in several:
         course.caught_up(c)
         assert c.error is None
-    assert len({c.candidate.feeder for c in several}) > 1
+    assert len({c.candidate.source for c in several}) > 1
 
 
 def test_a_run_that_stands_still_is_joined_as_well(course):
@@ -76,11 +77,9 @@ def test_a_worker_that_still_has_the_newest_result_needs_no_copy(course):
     course.advance(5)
     c = course.candidate()
     c.weights = course.members["m0"].weights
-    with c.shared.cv:
-        c.shared.step, c.shared.chain, c.shared.current = 5, course.truth.chains[5], True
-        c.shared.ready_at = 5
+    c.driver.send(ev.StateRestored(5, course.truth.chains[5]))
     course.follow(c, held=4)
-    wait_until(lambda: c.candidate.feeder)
+    wait_until(lambda: c.candidate.source)
     course.advance(4)
     course.caught_up(c)
     assert c.loads == []
@@ -90,14 +89,13 @@ def test_a_worker_that_still_has_the_newest_result_needs_no_copy(course):
 def test_a_fresh_worker_of_a_fresh_run_needs_no_copy(course):
     c = course.candidate()
     c.weights = course.truth.fresh()
-    with c.shared.cv:
-        c.shared.current = True
+    c.driver.send(ev.StateRestored(0, 0))
     course.follow(c, held=-1)
-    wait_until(lambda: c.candidate.feeder)
+    wait_until(lambda: c.candidate.source)
     course.advance(4)
     course.caught_up(c)
     assert c.applied == [0, 1, 2, 3]
-    assert c.candidate.begun == 0
+    assert c.candidate.restarts == 0
 
 
 def test_results_may_wait_for_a_script_that_goes_on_after_its_last_one(course):
@@ -105,29 +103,27 @@ def test_results_may_wait_for_a_script_that_goes_on_after_its_last_one(course):
     c = course.candidate()
     c.candidate._given_limit = None  # as the free memory allows
     c.weights = course.members["m0"].weights
-    with c.shared.cv:
-        c.shared.step, c.shared.chain, c.shared.current = 5, course.truth.chains[5], True
-        c.shared.ready_at = 5
+    c.driver.send(ev.StateRestored(5, course.truth.chains[5]))
     c.gate.clear()
     course.follow(c, held=4)
-    wait_until(lambda: c.candidate.feeder)
+    wait_until(lambda: c.candidate.source)
     course.advance(8)
     wait_until(lambda: len(c.fed) == 8)
     c.gate.set()
     course.caught_up(c)
-    assert c.candidate.begun == 0, c.failures
+    assert c.candidate.restarts == 0, c.failures
 
 
 @pytest.mark.parametrize("chain", ["right", "wrong"])
 def test_a_worker_whose_last_result_is_gone_or_not_the_runs_begins_anew(course, chain):
     course.advance(5)
     c = course.candidate()
-    with c.shared.cv:
-        c.shared.step, c.shared.chain = (3, course.truth.chains[3]) if chain == "right" else (5, 1234)
-    course.follow(c, held=c.shared.step - 1)
+    with c.driver.lock:
+        c.driver.state.step, c.driver.state.chain = (3, course.truth.chains[3]) if chain == "right" else (5, 1234)
+    course.follow(c, held=c.driver.state.step - 1)
     course.caught_up(c)
     assert c.loads == [5]
-    assert c.candidate.begun == 1
+    assert c.candidate.restarts == 1
 
 
 # --------------------------------------------------------------------------------------------- who breaks off
@@ -138,9 +134,9 @@ def test_when_the_feeder_is_lost_another_goes_on_after_the_last_result(course):
     c = course.candidate()
     course.follow(c)
     course.caught_up(c)
-    first = c.candidate.feeder
+    first = c.candidate.source
     course.members.pop(first).close()
-    wait_until(lambda: c.candidate.feeder not in {"", first})
+    wait_until(lambda: c.candidate.source not in {"", first})
     course.advance(5)
     course.caught_up(c)
     assert c.loads == [2]
@@ -152,10 +148,10 @@ def test_a_new_world_without_the_feeder_moves_the_feed(course):
     c = course.candidate()
     course.follow(c)
     course.caught_up(c)
-    gone = course.members.pop(c.candidate.feeder)
+    gone = course.members.pop(c.candidate.source)
     course.generation += 1
     course.follow(c)
-    wait_until(lambda: c.candidate.feeder not in {"", gone.name})
+    wait_until(lambda: c.candidate.source not in {"", gone.name})
     course.advance(3)
     course.caught_up(c)
     gone.close()
@@ -167,13 +163,13 @@ def test_a_feeder_that_dies_in_the_middle_of_a_result(course, meddled):
     c = course.candidate()
     c.candidate.follow([m.member for m in meddled.values()], 1, None)
     course.caught_up(c)
-    first = c.candidate.feeder
+    first = c.candidate.source
     feeder = meddled[first]
     course.go(0.0005)
     wait_until(lambda: len(c.fed) > 5)
     feeder.cut()
     feeder.close()
-    wait_until(lambda: c.candidate.feeder not in {"", first})
+    wait_until(lambda: c.candidate.source not in {"", first})
     so_far = len(c.fed)
     wait_until(lambda: len(c.fed) > so_far + 5)
     course.halt()
@@ -187,10 +183,10 @@ def test_a_frozen_feeder_is_left(course, meddled, monkeypatch, at):
     c = course.candidate()
     c.candidate.follow([m.member for m in meddled.values()], 1, None)
     course.caught_up(c)
-    first = c.candidate.feeder
+    first = c.candidate.source
     meddled[first].stop_at = at
     course.advance(4)
-    wait_until(lambda: c.candidate.feeder not in {"", first})
+    wait_until(lambda: c.candidate.source not in {"", first})
     course.advance(4)
     course.caught_up(c)
 
@@ -200,7 +196,7 @@ def test_a_bit_that_flips_on_the_way_is_never_applied(course, meddled):
     course.advance(1)
     c.candidate.follow([m.member for m in meddled.values()], 1, None)
     course.caught_up(c)
-    feeder = meddled[c.candidate.feeder]
+    feeder = meddled[c.candidate.source]
     feeder.flip_at = feeder.passed + 10_000
     course.advance(4)
     course.caught_up(c)
@@ -237,13 +233,13 @@ def test_weights_that_turn_out_not_to_be_the_runs_are_replaced(course):
     c = course.candidate()
     course.follow(c)
     course.caught_up(c)
-    c.candidate.note_unfit()
+    c.candidate.invalidate_state()
     wait_until(lambda: c.loads == [2, 2])
     gone = [course.members.pop(name) for name in list(course.members)]  # while nobody feeds it
     for member in gone:
         member.close()
-    wait_until(lambda: not c.candidate.feeder)
-    c.candidate.note_unfit()
+    wait_until(lambda: not c.candidate.source)
+    c.candidate.invalidate_state()
     course.join("m9")
     course.generation += 1
     course.follow(c)
@@ -255,25 +251,25 @@ def test_weights_that_turn_out_not_to_be_the_runs_are_replaced(course):
 
 def test_a_candidate_that_is_slower_than_the_run_begins_anew_later_and_later_and_says_so(course, capfd):
     size = course.truth.shape.nbytes
-    c = course.candidate(pace=0.05, limit=Limit(300 * size))
+    c = course.candidate(pace=0.05, limit=BacklogLimit(300 * size))
     course.go(0.002)
     course.follow(c)
-    wait_until(lambda: c.candidate.begun >= 3, 60)
+    wait_until(lambda: c.candidate.restarts >= 3, 60)
     told = capfd.readouterr().err
     assert "cannot keep up with the run" in told
     assert "applying them is slower than the run" in told
-    assert len(c.candidate._trouble) >= 2
+    assert len(c.candidate._restart_times) >= 2
     c.pace = 0.0
     course.halt()
     course.caught_up(c)
     gc.collect()
-    with c.shared.cv:
-        assert len(c.shared.results) <= 302
+    with c.driver.lock:
+        assert len(c.driver.state.results) <= 302
 
 
 def test_a_state_that_does_not_come_in_time_is_asked_for_anew(course, meddled):
     size = course.truth.shape.nbytes
-    c = course.candidate(limit=Limit(10 * size))
+    c = course.candidate(limit=BacklogLimit(10 * size))
     course.advance(1)
     fetch = c.candidate._fetcher
     for meddler in meddled.values():
@@ -282,7 +278,7 @@ def test_a_state_that_does_not_come_in_time_is_asked_for_anew(course, meddled):
     fetch.teachers = lambda members, generation: right([m.member for m in meddled.values()], generation)
     course.follow(c)
     course.go(0.002)
-    wait_until(lambda: c.candidate.begun >= 2)
+    wait_until(lambda: c.candidate.restarts >= 2)
     course.halt()
     assert any("the state is not here yet" in failure for failure in c.failures)
     fetch.teachers = right
@@ -346,7 +342,7 @@ def test_candidates_in_a_row_leave_no_residue(course, monkeypatch, several):
         c.close()
         assert c.error is None
         course.candidates.remove(c)
-        wait_until(lambda: not any(m.feeder.fed or m.teacher._served for m in course.members.values()))
+        wait_until(lambda: not any(m.feeder.clients or m.teacher._served for m in course.members.values()))
         if number >= several // 3:
             gc.collect()
             fds = len(list(Path("/proc/self/fd").iterdir()))
@@ -361,7 +357,7 @@ def test_nothing_waits_for_candidates_that_nobody_feeds(course):
     """`committed` without a feed is a look at an empty list: no lock is taken."""
     member = course.members["m0"]
     result = object()
-    with member.shared.cv:
+    with member.driver.lock:
         done = []
         thread = threading.Thread(target=lambda: done.append(member.feeder.committed(result)))
         thread.start()

@@ -33,13 +33,13 @@ def add(rings: Rings, names: str, seed: int = 0) -> list[PretendWorker]:
 
 
 def told(rings: Rings, kind: str) -> list[object]:
-    return [e for w in rings.workers.values() for e in w.outlet.events if type(e).__name__ == kind]
+    return [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == kind]
 
 
 def caught_up(worker: PretendWorker) -> bool:
-    shared = worker.shared
-    with shared.cv:
-        return shared.current and not shared.learning and shared.main_step == shared.step
+    driver = worker.driver
+    with driver.lock:
+        return driver.state.up_to_date and not driver.state.syncing and driver.state.training_step == driver.state.step
 
 
 def slowly(worker: PretendWorker, until: Callable[[], bool]) -> None:
@@ -47,7 +47,7 @@ def slowly(worker: PretendWorker, until: Callable[[], bool]) -> None:
 
     def hold(step: int, _slot: int) -> None:
         time.sleep(0.002)
-        while step > TOTAL - 20 and not until() and not worker.shared.closed:
+        while step > TOTAL - 20 and not until() and not worker.driver.state.closed:
             time.sleep(0.002)
         if until():
             worker.hold = lambda _step, _slot: None
@@ -59,13 +59,13 @@ def test_caught_up_first_then_a_member(rings, calm):
     members = add(rings, "abc")
     slowly(members[0], lambda: rings.generation == 2)
     rings.world(list("abc"))
-    wait_until(lambda: members[0].shared.step > 5)
+    wait_until(lambda: members[0].driver.state.step > 5)
     (d,) = add(rings, "d", seed=5)
     wait_until(lambda: caught_up(d), what="d has caught up")
-    assert d.shared.generation == 0
-    assert {w.shared.generation for w in members} == {1}
+    assert d.driver.state.generation == 0
+    assert {w.driver.state.generation for w in members} == {1}
     rings.world(list("abcd"), planned=True)
-    wait_until(lambda: d.shared.generation == 2)
+    wait_until(lambda: d.driver.state.generation == 2)
     assert set(rings.finish(list("abcd"))) == {calm}
     assert not told(rings, "RingBroken")
     assert not any("learns" in e.decision for e in told(rings, "RingLinked"))
@@ -78,15 +78,15 @@ def test_a_candidate_that_dies_or_freezes_is_not_felt(rings, calm):
     gone: list[str] = []
     slowly(members[0], lambda: bool(gone))
     rings.world(list("ab"))
-    wait_until(lambda: members[0].shared.step > 5)
+    wait_until(lambda: members[0].driver.state.step > 5)
     dead, frozen = add(rings, "de", seed=5)
-    frozen.shared.take_in = lambda copy: time.sleep(3600)  # its thread never comes back
-    wait_until(lambda: dead.shared.current, what="d has received a state")
+    frozen.driver.offer_state = lambda copy: time.sleep(3600)  # its thread never comes back
+    wait_until(lambda: dead.driver.state.up_to_date, what="d has received a state")
     dead.kill()
     gone.append("dead")
     assert set(rings.finish(list("ab"))) == {calm}
     assert not told(rings, "RingBroken")
-    assert {w.shared.generation for w in members} == {1}
+    assert {w.driver.state.generation for w in members} == {1}
     frozen.outcome = "killed"  # not to be closed in good order: its thread sleeps
 
 
@@ -95,14 +95,16 @@ def test_the_ring_breaks_while_a_candidate_learns(rings, calm):
     slowly(members[2], lambda: rings.generation == 3)
     slowly(members[0], lambda: rings.generation == 3)
     rings.world(list("abc"))
-    wait_until(lambda: members[0].shared.step > 5)
+    wait_until(lambda: members[0].driver.state.step > 5)
     (d,) = add(rings, "d", seed=5)
-    wait_until(lambda: d.engine.standing._candidate.feeder != "", what="d is fed")
-    feeder = d.engine.standing._candidate.feeder
+    wait_until(lambda: d.ring_thread.catch_up_client.source != "", what="d is fed")
+    feeder = d.ring_thread.catch_up_client.source
     rest = [n for n in "abc" if n != feeder]
     rings.workers[feeder].kill()
     rings.world(rest)
-    wait_until(lambda: caught_up(d) and d.shared.step > rings.workers[rest[0]].shared.step - 3, what="d caught up")
+    wait_until(
+        lambda: caught_up(d) and d.driver.state.step > rings.workers[rest[0]].driver.state.step - 3, what="d caught up"
+    )
     rings.world([*rest, "d"], planned=True)
     assert set(rings.finish([*rest, "d"])) == {calm}
 
@@ -112,7 +114,7 @@ def test_a_world_takes_a_candidate_in_before_it_has_caught_up(rings, calm):
     members = add(rings, "ab")
     slowly(members[0], lambda: rings.generation == 2)
     rings.world(list("ab"))
-    wait_until(lambda: members[0].shared.step > 5)
+    wait_until(lambda: members[0].driver.state.step > 5)
     add(rings, "d", seed=5)
     rings.world(list("abd"))
     assert set(rings.finish(list("abd"))) == {calm}
@@ -122,16 +124,16 @@ def test_who_was_left_out_goes_on_after_its_last_result_without_a_copy(rings, ca
     a, b, _c = add(rings, "abc")
     slowly(a, lambda: rings.generation == 3)
     rings.world(list("abc"))
-    wait_until(lambda: a.shared.step > 5)
+    wait_until(lambda: a.driver.state.step > 5)
     gate = b.pause_at(0)
     wait_until(lambda: b.paused)
     rings.world(list("ac"))
     gate.set()
     wait_until(lambda: b.registered, what="b registers anew")
-    wait_until(lambda: caught_up(b) and b.shared.step >= a.shared.step - 1, what="b has caught up")
+    wait_until(lambda: caught_up(b) and b.driver.state.step >= a.driver.state.step - 1, what="b has caught up")
     rings.world(list("abc"), planned=True)
     assert set(rings.finish(list("abc"))) == {calm}
-    assert b.shared.generation == 3
+    assert b.driver.state.generation == 3
 
 
 def test_the_last_member_dies_with_candidates_at_its_side(rings, calm):
@@ -139,7 +141,7 @@ def test_the_last_member_dies_with_candidates_at_its_side(rings, calm):
     (a,) = add(rings, "a")
     slowly(a, lambda: rings.generation == 2)
     rings.world(["a"])
-    wait_until(lambda: a.shared.step > 5)
+    wait_until(lambda: a.driver.state.step > 5)
     d, e = add(rings, "de", seed=5)
     wait_until(lambda: caught_up(d) and caught_up(e), what="both have caught up")
     a.kill()

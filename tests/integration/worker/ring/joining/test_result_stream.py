@@ -12,11 +12,12 @@ import pytest
 
 from reknit.events import Member
 from reknit.runtime import msgpack_codec
-from reknit.worker.collective.resend_result import Committed
+from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.links import peer_connection
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.ring.joining import result_stream as feed_module
-from reknit.worker.ring.joining.result_backlog_limit import Limit
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.joining import catch_up_server as feed_module
+from reknit.worker.ring.joining.catch_up_server import BacklogLimit
 from reknit.worker.ring.tasks import Result
 from support.ring.feeds import SECRET, Course, Truth
 from support.ring.rings import wait_until
@@ -34,7 +35,7 @@ def course():
 
 @pytest.fixture
 def big():
-    made = Course(["m0"], Truth(BIG), limit=Limit(8 << 20))
+    made = Course(["m0"], Truth(BIG), limit=BacklogLimit(8 << 20))
     yield made
     made.close()
 
@@ -128,7 +129,7 @@ def test_a_feed_ends_after_the_last_result_before_the_world_that_has_its_worker(
     with sock:
         assert [next_result(sock)[0].step for _ in range(2)] == [3, 4]
         assert next_message(sock) == {"end": 4, "generation": 7}
-    wait_until(lambda: not member.feeder.fed)
+    wait_until(lambda: not member.feeder.clients)
     sock, answer = begin(member.member, 4)  # a member that has lost its feeder before the end asks another
     with sock:
         assert answer["from"] == 5
@@ -142,16 +143,16 @@ def test_who_goes_without_a_goodbye_is_expected_back(course):
     member = course.members["m0"]
     for number, goodbye in enumerate([True, False, True]):
         sock, _ = begin(member.member)
-        before = member.feeder.cut_off
+        before = member.feeder.interrupted
         with sock:
             if goodbye:
                 peer_connection.send(sock, {"bye": True})
-        wait_until(lambda: not member.feeder.fed)
-        assert member.feeder.cut_off == before + (not goodbye), number
+        wait_until(lambda: not member.feeder.clients)
+        assert member.feeder.interrupted == before + (not goodbye), number
 
 
 def test_a_member_without_the_state_feeds_nobody(course):
-    course.members["m0"].shared.start_learning(0, (), 0)
+    course.members["m0"].driver.send(ev.CatchUpRestarted(0, 0))
     with call(course.members["m0"].member) as sock:
         peer_connection.send(sock, {"after": None})
         with pytest.raises(peer_connection.Broken):
@@ -164,9 +165,9 @@ def test_a_member_that_learns_anew_cuts_its_feeds_off(course):
     sock, _ = begin(member.member)
     with sock:
         course.truth.until(5)
-        member.shared.start_learning(5, (), course.truth.chains[5])
-        result = Result(member.shared.pool.take(), course.truth.committed(5), course.truth.shape)
-        member.shared.complete(result)
+        member.driver.send(ev.CatchUpRestarted(5, course.truth.chains[5]))
+        result = Result(member.driver.pool.take(), course.truth.committed(5), course.truth.shape)
+        member.driver.send(ev.CatchUpResultReceived(result))
         member.feeder.committed(result)
         assert next_message(sock) == {"cut": "results do not follow each other: 5 after 2"}
 
@@ -181,16 +182,16 @@ def test_one_that_never_reads_delays_nothing_is_cut_off_and_its_memory_comes_bac
     sock, _ = begin(member.member)
     with sock:
         big.advance(30)  # would never return if a commit waited for the candidate
-        assert member.shared.step == 30
+        assert member.driver.state.step == 30
         assert living.held <= 1  # the one that is being sent, as long as it may take
-        wait_until(lambda: not member.feeder.fed, 60)
+        wait_until(lambda: not member.feeder.clients, 60)
     assert living.held == 0
     big.advance(3)
     assert living.buffers <= 6
 
 
 def test_one_that_reads_a_byte_at_a_time_is_cut_off_too(big, monkeypatch):
-    monkeypatch.setattr(feed_module, "_PARTING", 0.3)
+    monkeypatch.setattr(feed_module, "_CLOSE_TIMEOUT", 0.3)
     monkeypatch.setattr(peer_connection, "SILENCE", 0.5)
     member = big.members["m0"]
     living = Living(member)
@@ -206,7 +207,7 @@ def test_one_that_reads_a_byte_at_a_time_is_cut_off_too(big, monkeypatch):
     reader.start()
     with sock:
         big.advance(30)
-        wait_until(lambda: not member.feeder.fed, 60)
+        wait_until(lambda: not member.feeder.clients, 60)
         gone.set()
         reader.join(10)
     assert living.held == 0
@@ -230,10 +231,10 @@ def test_one_that_goes_on_reading_hears_why_it_is_cut_off(big):
 
 
 def test_results_of_any_size_may_wait_in_twos():
-    assert not Limit(10).exceeded(2, 1 << 40)
-    assert Limit(10).exceeded(3, 4)
-    assert not Limit(12).exceeded(3, 4)
-    assert Limit(1 << 40, most=5).exceeded(6, 1)
+    assert not BacklogLimit(10).exceeded(2, 1 << 40)
+    assert BacklogLimit(10).exceeded(3, 4)
+    assert not BacklogLimit(12).exceeded(3, 4)
+    assert BacklogLimit(1 << 40, max_results=5).exceeded(6, 1)
 
 
 @pytest.mark.parametrize(
@@ -252,7 +253,7 @@ def test_garbage_on_a_side_connection_hurts_nobody(course, noise, purpose):
         while sock.recv(1 << 16):
             pass
     course.advance(3)
-    wait_until(lambda: not member.feeder.fed and not member.teacher._served)
+    wait_until(lambda: not member.feeder.clients and not member.teacher._served)
     sock, answer = begin(member.member)
     with sock:
         assert answer["from"] == 4
@@ -267,7 +268,7 @@ def test_a_candidate_that_dies_while_it_reads_gives_everything_back(big):
         with sock:
             sock.recv(1000)
         big.advance(2)
-        wait_until(lambda: not member.feeder.fed)
+        wait_until(lambda: not member.feeder.clients)
     assert living.held == 0
     big.advance(3)
     assert living.buffers <= 6
@@ -276,7 +277,7 @@ def test_a_candidate_that_dies_while_it_reads_gives_everything_back(big):
 def test_closing_a_member_ends_its_feeds_at_once(course):
     course.advance(1)
     socks = [begin(course.members["m0"].member)[0] for _ in range(3)]
-    assert len(course.members["m0"].feeder.fed) == 3
+    assert len(course.members["m0"].feeder.clients) == 3
     course.members.pop("m0").close()
     for sock in socks:
         with sock, contextlib.suppress(OSError):

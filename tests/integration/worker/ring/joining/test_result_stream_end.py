@@ -25,9 +25,9 @@ def test_the_feed_ends_when_the_candidate_is_a_member(course):
     course.halt()
     course.world_with(c)
     assert course.ended(c)
-    assert c.shared.step == course.step
+    assert c.driver.state.step == course.step
     assert c.fed[-1] == course.step - 1
-    wait_until(lambda: not any(m.feeder.fed for m in course.members.values()))
+    wait_until(lambda: not any(m.feeder.clients for m in course.members.values()))
 
 
 def test_the_end_is_waited_for_until_the_members_serve_that_world_or_the_world_moves(course):
@@ -47,7 +47,7 @@ def test_the_end_is_waited_for_until_the_members_serve_that_world_or_the_world_m
     assert came == [False]
     course.world_with(c)
     assert course.ended(c)
-    assert c.shared.step == 3
+    assert c.driver.state.step == 3
 
 
 def test_a_world_with_it_that_is_followed_by_another_one_with_it(course):
@@ -57,11 +57,11 @@ def test_a_world_with_it_that_is_followed_by_another_one_with_it(course):
     course.follow(c)
     course.caught_up(c)
     course.world_with(c)
-    wait_until(lambda: not any(m.feeder.fed for m in course.members.values()))
+    wait_until(lambda: not any(m.feeder.clients for m in course.members.values()))
     course.advance(1)
     course.world_with(c)
     assert course.ended(c, 3), c.failures
-    assert c.shared.step == 3
+    assert c.driver.state.step == 3
 
 
 def test_the_rest_comes_from_another_member_if_the_feeder_dies_before_the_end(course):
@@ -69,11 +69,11 @@ def test_the_rest_comes_from_another_member_if_the_feeder_dies_before_the_end(co
     c = course.candidate()
     course.follow(c)
     course.caught_up(c)
-    course.members.pop(c.candidate.feeder).close()
+    course.members.pop(c.candidate.source).close()
     course.advance(1)
     course.world_with(c)
     assert course.ended(c), c.failures
-    assert c.shared.step == 3
+    assert c.driver.state.step == 3
 
 
 def test_without_anybody_who_has_the_rest_the_wait_ends_too(course):
@@ -84,8 +84,8 @@ def test_without_anybody_who_has_the_rest_the_wait_ends_too(course):
     gone = [m.member for m in course.members.values()]
     for name in list(course.members):
         course.members.pop(name).close()
-    assert not c.candidate.wait_end(gone, 2, lambda: False)
-    assert not c.candidate.wait_end([], 3, lambda: False)
+    assert not c.candidate.wait_for_end(gone, 2, lambda: False)
+    assert not c.candidate.wait_for_end([], 3, lambda: False)
 
 
 def test_a_feeder_that_is_not_in_the_world_is_left_for_one_that_is(course):
@@ -94,11 +94,11 @@ def test_a_feeder_that_is_not_in_the_world_is_left_for_one_that_is(course):
     c = course.candidate()
     course.follow(c)
     course.caught_up(c)
-    first = course.members.pop(c.candidate.feeder)
+    first = course.members.pop(c.candidate.source)
     course.advance(1)
     course.world_with(c)
     assert course.ended(c), c.failures
-    assert c.shared.step == 3
+    assert c.driver.state.step == 3
     first.close()
 
 
@@ -113,7 +113,7 @@ def test_after_the_end_a_newer_world_without_it_is_followed_on(course):
     for member in course.members.values():
         member.feeder.serving(course.world())
     course.follow(c)
-    wait_until(lambda: c.candidate.feeder)
+    wait_until(lambda: c.candidate.source)
     course.advance(3)
     course.caught_up(c)
     assert c.loads == [2]

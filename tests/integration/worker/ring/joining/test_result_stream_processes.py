@@ -13,7 +13,7 @@ import pytest
 
 from reknit.events import Member
 from reknit.worker.links import peer_connection
-from reknit.worker.ring.joining.result_backlog_limit import Limit
+from reknit.worker.ring.joining.catch_up_server import BacklogLimit
 from support.ring.feeds import Course, PretendCandidate, Truth
 from support.ring.rings import wait_until
 
@@ -113,7 +113,7 @@ def test_a_feeder_that_is_killed_or_stopped_in_the_middle_of_a_result(processes,
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
     follow(candidate, processes)
     at(candidate, 0)
-    feeder = processes[candidate.candidate.feeder]
+    feeder = processes[candidate.candidate.source]
     held = Held(monkeypatch, "candidate", FLOATS)
     for process in processes.values():
         process.step()
@@ -138,7 +138,7 @@ def test_a_member_that_is_killed_or_stopped_while_it_sends_the_state(processes, 
     held = Held(monkeypatch, "ring-learn", FLOATS)
     follow(candidate, processes)
     assert held.reached.wait(60)
-    victim = next(p for p in processes.values() if p.name != candidate.candidate.feeder)
+    victim = next(p for p in processes.values() if p.name != candidate.candidate.source)
     victim.signal(number)
     held.go_on.set()
     at(candidate, 1)
@@ -152,7 +152,7 @@ def test_a_member_that_is_killed_or_stopped_while_it_sends_the_state(processes, 
 def test_a_candidate_process_that_is_stopped_delays_nobody_and_is_cut_off(monkeypatch):
     """Its kernel still takes what fits; then its backlog grows, and the member lets go of it."""
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
-    course = Course(["m0"], Truth(FLOATS), limit=Limit(32 << 20))
+    course = Course(["m0"], Truth(FLOATS), limit=BacklogLimit(32 << 20))
     code = (
         "import sys, threading\n"
         "from reknit.events import Member\n"
@@ -168,10 +168,10 @@ def test_a_candidate_process_that_is_stopped_delays_nobody_and_is_cut_off(monkey
         course.advance(2)
         os.kill(child.pid, signal.SIGSTOP)
         course.advance(25)
-        assert member.shared.step == 27
-        wait_until(lambda: not member.feeder.fed, 60)
-        with member.shared.cv:
-            assert not any(result.holds for result in member.shared.results.values())
+        assert member.driver.state.step == 27
+        wait_until(lambda: not member.feeder.clients, 60)
+        with member.driver.lock:
+            assert not any(result.holds for result in member.driver.state.results.values())
     finally:
         child.kill()
         child.wait()

@@ -11,9 +11,10 @@ import pytest
 
 from reknit.events import Member
 from reknit.worker.links import peer_connection
-from reknit.worker.ring.copy_requests import StateCopy
-from reknit.worker.ring.joining import state_fetch
-from reknit.worker.ring.joining.state_fetch import Fetcher
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.joining import state_transfer
+from reknit.worker.ring.joining.state_transfer import StateFetcher
+from reknit.worker.ring.tasks import StateCopy
 from support.ring.exchange import exchange
 from support.ring.fault_proxy import Meddler
 from support.ring.feeds import Course, Truth, digest
@@ -28,21 +29,21 @@ class Learning:
 
     def __init__(self, truth: Truth, name: str = "c") -> None:
         self.truth = truth
-        self.shared = exchange(name, truth.shape)
-        self.fetcher = Fetcher(self.shared)
+        self.driver = exchange(name, truth.shape)
+        self.fetcher = StateFetcher(self.driver)
 
     def begin(self, members: list[Member], at_least: int = 0) -> None:
-        self.shared.start_learning(at_least, (), 0)
-        self.fetcher.teachers(members, 1)
+        self.driver.send(ev.CatchUpRestarted(at_least, 0))
+        self.fetcher.set_sources(members, 1)
         self.fetcher.fetch(at_least)
 
     def wait(self, seconds: float = 30.0) -> StateCopy:
         """The copy; its bytes are those of its step."""
         try:
-            wait_until(lambda: self.shared.load is not None, seconds)
+            wait_until(lambda: self.driver.state.pending_load is not None, seconds)
         except AssertionError:
             raise AssertionError(str(self.fetcher.failures)) from None
-        copy = self.shared.load
+        copy = self.driver.state.pending_load
         assert copy is not None
         self.truth.until(copy.step)
         assert digest(np.frombuffer(copy.memory, np.float32)) == self.truth.digests[copy.step]
@@ -119,7 +120,7 @@ def test_several_learners_are_served_by_one_copy(course):
         course.advance(1)
         for number, learning in enumerate(several, 1):
             learning.begin([member.member], at_least=3)
-            wait_until(lambda n=number: len(member.shared.copies.wanted) == n)
+            wait_until(lambda n=number: len(member.driver.state.copy_requests) == n)
         course.advance(2)
         for learning in several:
             assert learning.wait().step == 3
@@ -131,7 +132,7 @@ def test_several_learners_are_served_by_one_copy(course):
 
 def test_members_at_the_end_of_the_run_teach_as_well(course, learning):
     for m in course.members.values():
-        m.shared.total = 3
+        m.driver.state.total = 3
     course.advance(3)
     learning.begin(members(course), at_least=3)
     assert learning.wait().step == 3
@@ -140,14 +141,14 @@ def test_members_at_the_end_of_the_run_teach_as_well(course, learning):
 def test_a_member_that_learns_itself_sends_nothing(course, learning):
     course.advance(2)
     for name in ("m0", "m1", "m2", "m3"):
-        course.members[name].shared.start_learning(2, (), 0)
+        course.members[name].driver.send(ev.CatchUpRestarted(2, 0))
     learning.begin(members(course))
     assert learning.wait().step == 2
     assert set(copied(course)) == {"m4"}
 
 
 def test_in_a_paused_run_whoever_has_the_last_result_is_found(course, learning, monkeypatch):
-    monkeypatch.setattr(state_fetch, "_PATIENCE", 0.1)
+    monkeypatch.setattr(state_transfer, "_SOURCE_TIMEOUT", 0.1)
     course.advance(2)
     last = peer_connection.spread(members(course), "c", 1)[2].worker
     course.members[last].complete(2)
@@ -194,8 +195,8 @@ def test_a_copy_that_fails_is_its_members_trouble_and_another_is_asked(course, l
     first = course.members[first_asked(course)]
 
     def fails(step: int) -> None:
-        first.shared.copies.begin(step)
-        first.shared.copies.answer(None, "the copy failed: no room")
+        first.driver.send(ev.CopyStarted(step))
+        first.driver.send(ev.CopyFailed("the copy failed: no room"))
 
     first._copy = fails  # type: ignore[method-assign]
     learning.begin(members(course))
@@ -206,10 +207,13 @@ def test_a_copy_that_fails_is_its_members_trouble_and_another_is_asked(course, l
 def test_a_state_that_cannot_travel_is_asked_of_nobody_else(course, learning):
     course.advance(2)
     for m in course.members.values():
-        m._copy = lambda step, m=m: (m.shared.copies.begin(step), m.shared.copies.answer(None, "a socket", never=True))
+        m._copy = lambda step, m=m: (
+            m.driver.send(ev.CopyStarted(step)),
+            m.driver.send(ev.CopyFailed("a socket", permanent=True)),
+        )
     learning.begin(members(course))
-    wait_until(lambda: learning.shared.error is not None)
-    assert "cannot be taken over: a socket" in str(learning.shared.error)
+    wait_until(lambda: learning.driver.state.error is not None)
+    assert "cannot be taken over: a socket" in str(learning.driver.state.error)
 
 
 # ----------------------------------------------------------------------------------------------- nothing is left
@@ -230,18 +234,18 @@ def test_copies_live_as_long_as_somebody_fetches_them(course, learning):
 
 def test_the_memory_of_a_received_state_is_gone_when_it_was_loaded(course, learning, monkeypatch):
     made: list[weakref.ref] = []
-    right = state_fetch.anonymous
+    right = state_transfer.anonymous
 
     def anonymous(size: int) -> mmap.mmap:
         memory = right(size)
         made.append(weakref.ref(memory))
         return memory
 
-    monkeypatch.setattr(state_fetch, "anonymous", anonymous)
+    monkeypatch.setattr(state_transfer, "anonymous", anonymous)
     course.advance(1)
     learning.begin(members(course))
     step = learning.wait().step
-    learning.shared.loaded(step)
+    learning.driver.send(ev.StateLoaded(step))
     gc.collect()
     assert len(made) == 1
     wait_until(lambda: made[0]() is None)

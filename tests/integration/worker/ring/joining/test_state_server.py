@@ -9,7 +9,8 @@ import pytest
 
 from reknit.worker.links import peer_connection
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.ring.copy_requests import StateCopy
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.tasks import StateCopy
 from support.ring.exchange import exchange
 from support.ring.feeds import SECRET, Course
 from support.ring.rings import wait_until
@@ -30,8 +31,8 @@ def test_a_learner_that_goes_away_while_it_waits_is_not_copied_for(course):
         member.member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None
     ) as sock:
         peer_connection.send(sock, {"at_least": 5})
-        wait_until(lambda: member.shared.copies.wanted)
-    wait_until(lambda: not member.shared.copies.wanted)
+        wait_until(lambda: member.driver.state.copy_requests)
+    wait_until(lambda: not member.driver.state.copy_requests)
     course.advance(6)
     assert member.copied == []
 
@@ -44,13 +45,13 @@ def test_a_teacher_that_is_closed_ends_its_transfers(course):
         member.member, greeting, SECRET, given_up=lambda: False, made=lambda _sock: None
     ) as sock:
         peer_connection.send(sock, {"at_least": 5})
-        wait_until(lambda: member.shared.copies.wanted)
+        wait_until(lambda: member.driver.state.copy_requests)
         thread = threading.Thread(target=member.close)
         thread.start()
         thread.join(10)
         assert not thread.is_alive()
         del course.members["m0"]
-    assert not member.shared.copies.wanted
+    assert not member.driver.state.copy_requests
 
 
 @pytest.mark.parametrize(
@@ -65,21 +66,21 @@ def test_a_question_that_does_not_fit_ends_the_connection(course, ask):
         peer_connection.send(sock, ask)
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)
-    assert course.members["m0"].shared.copies.wanted == []
+    assert course.members["m0"].driver.state.copy_requests == []
 
 
 def test_a_copy_that_was_void_while_it_was_loaded_is_not_what_the_run_goes_on_with(course):
-    shared = exchange("c", course.truth.shape)
-    shared.start_learning(3, (), 0)
+    driver = exchange("c", course.truth.shape)
+    driver.send(ev.CatchUpRestarted(3, 0))
     first = StateCopy(3, 0, b"", memoryview(b""), b"")
-    assert shared.take_in(first)
-    shared.start_learning(7, (), 0)  # while the script loads the first
-    assert not shared.take_in(first)
+    assert driver.offer_state(first)
+    driver.send(ev.CatchUpRestarted(7, 0))  # while the script loads the first
+    assert not driver.offer_state(first)
     second = dataclasses.replace(first, step=8)
-    assert shared.take_in(second)
-    shared.loaded(3)
-    assert shared.learning
-    assert shared.load is second
-    shared.loaded(8)
-    assert not shared.learning
-    assert shared.main_step == 8
+    assert driver.offer_state(second)
+    driver.send(ev.StateLoaded(3))
+    assert driver.state.syncing
+    assert driver.state.pending_load is second
+    driver.send(ev.StateLoaded(8))
+    assert not driver.state.syncing
+    assert driver.state.training_step == 8

@@ -1,0 +1,464 @@
+"""The all-reduce of one step over the ring's links, from the perspective of one worker.
+
+Places are counted from the owner of slot 0, and the owner of the last slot has place L. A chunk accumulates partial
+sums from place 0 to L. It is final at L, and travels on around the ring until the worker before L has it. Workers
+beyond L have no slots, and only forward final chunks. A link preserves order, so a frame out of order is an error.
+
+The control message follows the last chunk. It can therefore describe the computed slots, and no worker commits before
+it has seen that message. If L is 0, the only active worker needs nothing from the others and could outrun them. In that
+case the control message travels the whole ring, and its return proves that every worker has the result.
+
+A worker can reduce the first chunks of its last slot while it still computes the rest (`Arrivals`). While it waits for
+its next chunk, it receives final chunks, and partial sums that it cannot add to yet.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import select
+import sys
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeVar
+
+import msgspec
+import numpy as np
+import xxhash
+from msgspec.structs import replace
+
+from reknit.events import Range
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.links.frames import Header, Kind
+from reknit.worker.links.link import Link, LinkBroken
+
+from . import flat_layout, step_agreement
+from .flat_layout import Chunk, SchemaMismatch, Shape
+from .recovery_collectives import all_gather
+from .step_agreement import Settled, SlotNote, StepRequests
+
+C = TypeVar("C", StepRequests, Settled)
+
+WINDOW = 8
+"""If this many chunks wait to be sent, place 0 prefers to receive final chunks instead of producing more."""
+_TAIL = 16 << 10
+"""Small chunks within this many bytes of the end are sent in one system call with the control message."""
+_ALL = sys.maxsize
+"""A chunk index beyond the end of any buffer."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """This worker's position in the all-reduce of one step."""
+
+    place: int  # The distance from the owner of slot 0 along the ring.
+    last: int  # The place of the owner of the last slot.
+    size: int  # The number of workers in the ring.
+    before: int  # The number of slots in a partial sum that reaches this worker.
+    own: int  # The number of slots that this worker adds.
+
+    @property
+    def passes_final(self) -> bool:
+        """Whether the next worker still needs the final chunks."""
+        return self.size > 1 and (self.place + 1) % self.size != self.last
+
+
+def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
+    """Compute a worker's position. `owners` are nonempty ranges in slot order, which is also their ring order."""
+    start = ring.index(owners[0].worker)
+    rotated = [*ring[start:], *ring[:start]]
+    places = {worker: place for place, worker in enumerate(rotated)}
+    mine = places[me]
+    before = max((r.end for r in owners if places[r.worker] < mine), default=0)
+    own = sum(r.end - r.first for r in owners if r.worker == me)
+    return Route(place=mine, last=places[owners[-1].worker], size=len(ring), before=before, own=own)
+
+
+class Arrivals(Protocol):
+    """Provides this worker's slots chunk by chunk. An index beyond the last chunk stands for the complete slots."""
+
+    @property
+    def partial(self) -> bool:
+        """Whether some chunks may be ready before the others."""
+
+    def ready(self, chunk: int) -> Sequence[Buffer] | None:
+        """Return the buffers of this worker's slots in order if this chunk is final in all of them, or else None.
+
+        Raises:
+            ReknitError: The membership has changed, or chunks that were returned earlier were wrong.
+        """
+
+    def wait(self, chunk: int) -> None:
+        """Block until the chunk is ready or `partial` has changed. Raises the same errors as `ready`."""
+
+    def fileno(self) -> int:
+        """Return a descriptor that becomes readable when more chunks may be ready than at the last `ready`."""
+
+
+@dataclasses.dataclass(slots=True)
+class Reduction:
+    """The inputs and the progress of one step's all-reduce."""
+
+    step: int
+    slots: int  # The number of slots of the step.
+    shape: Shape  # The shape of the previous step, until place 0 announces another one.
+    route: Route
+    previous: Link | None  # Both links are None if this is the only worker.
+    following: Link | None
+    result: Buffer  # Receives the result. It is replaced by a buffer from `take` if the shape changes.
+    chain: int  # The rolling hash of all earlier results.
+    # Blocks until this worker's nonempty slots are computed, and returns their buffers in order.
+    own: Callable[[], Sequence[Buffer]]
+    requests: Callable[[], StepRequests]  # Blocks until this worker can contribute to the control message.
+    settle: Callable[[StepRequests], Settled]  # Called only on the owner of the last slot.
+    samples: Callable[[int], tuple[int, ...]] = lambda _slot: ()  # Returns the sample IDs of a nonfinite slot.
+    # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has no weights). This is
+    # only called if a single worker owns all slots, because no other worker would check its weights.
+    witness: Callable[[], int] = lambda: 0
+    arrivals: Arrivals | None = None  # If None, only complete slots are used.
+    own_shape: Callable[[], Shape] | None = None  # Returns the shape of this worker's slots. By default it is `shape`.
+    take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
+    announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
+    maybe_nonfinite: bool = False  # The partial sum at this worker may contain NaN or Inf.
+    chunks: tuple[Chunk, ...] = ()
+    _in_shared_memory: bool = dataclasses.field(default=False, init=False)
+    _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    _received: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    _frames: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
+    _reduced: int = dataclasses.field(default=0, init=False)
+    _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
+    _checked: bool = dataclasses.field(default=False, init=False)
+    _complete_slots: Sequence[Buffer] | None = dataclasses.field(default=None, init=False)
+    _settled: Settled | None = dataclasses.field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        """Split the buffer into chunks."""
+        self.chunks = self.shape.chunks()
+
+    @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others, and reported.
+    def run(self) -> tuple[Settled, int]:
+        """Perform the all-reduce, and return the step's agreement and the new rolling hash."""
+        if self.route.place == 0:
+            self._own(0, blocking=True)
+            announced = self._shape_announcement()
+            if announced:
+                self._send(Kind.SHAPE, 0, 0, announced)
+        return self._exchange(xxhash.xxh3_64(self.chain.to_bytes(8, "little")), 0)
+
+    def _shape_announcement(self) -> bytes:
+        """Return the encoded shape if place 0 has to announce it, or else empty bytes."""
+        shape = self.shape if self.own_shape is None else self.own_shape()
+        self.announce_shape |= self._reshape(shape)
+        return shape.encode() if self.announce_shape else b""
+
+    def _reshape(self, shape: Shape) -> bool:
+        """Switch to a shape, and return whether it differs from the current one."""
+        if shape.matches(self.shape):
+            return False
+        self.shape, self.chunks, self.result = shape, shape.chunks(), self.take(shape)
+        return True
+
+    def _receive_shape(self, header: Header) -> None:
+        assert self.previous is not None
+        payload = self.previous.receive_payload(header)
+        if header.step != self.step or self.route.place == 0 or any(self._frames.values()) or self._reduced:
+            raise LinkBroken("previous", f"protocol: {header} in the middle of step {self.step}")
+        if self.route.place + 1 < self.route.size:
+            self._send(Kind.SHAPE, 0, 0, payload)
+        self._take_shape(payload)
+
+    def _take_shape(self, payload: bytes) -> None:
+        try:
+            shape = Shape.decode(payload)
+        except WireError as error:
+            raise LinkBroken("previous", str(error)) from error
+        self._reshape(shape)
+
+    def _check_shape(self) -> None:
+        """Raise `SchemaMismatch` unless this worker's slots have the shape of the all-reduce."""
+        own = self.shape if self.own_shape is None else self.own_shape()
+        if not own.matches(self.shape):
+            raise SchemaMismatch(self.step, own.schema, self.shape.schema)
+        self._checked = True
+
+    def assemble(self) -> Sequence[Buffer]:
+        """Wait until all workers have computed their slots, and return this worker's. Other transports call this.
+
+        Raises `SchemaMismatch` if the slots contain other tensors than those of place 0.
+        """
+        self._complete_slots = self.own()
+        announced = self._shape_announcement() if self.route.place == 0 else b""
+        announced, *_ = all_gather(self.route.place, self.route.size, self.previous, self.following, announced)
+        if announced and self.route.place > 0:
+            self._take_shape(announced)
+        if self._complete_slots:
+            self._check_shape()
+        return self._complete_slots
+
+    @np.errstate(invalid="ignore", over="ignore")
+    def conclude(
+        self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes, maybe_nonfinite: bool
+    ) -> tuple[Settled, int]:
+        """Exchange only the control message, after another transport has filled in the result.
+
+        `sent` and `received` are checksums of the partial sums that have left and reached this worker.
+        """
+        self.maybe_nonfinite = maybe_nonfinite
+        self._sent.update(sent)
+        self._received.update(received)
+        return self._exchange(digest, len(self.chunks))
+
+    def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[Settled, int]:
+        """Reduce and receive chunks, starting with chunk `first`, until the control message is final."""
+        self._reduced = first
+        # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here are rejected.
+        self._frames = {Kind.REDUCE: first} if self.route.place > 0 else {}
+        if self.route.place != self.route.last:
+            self._frames[Kind.FINAL] = first
+        while not self._done(len(self.chunks)):
+            own = self._next_own(len(self.chunks))
+            if own is None:
+                self._receive_frame(digest)
+            elif self._reduced < len(self.chunks):
+                self._add(None, own, digest)
+            else:
+                self._conclude(digest.intdigest())
+        assert self._settled is not None
+        return self._settled, digest.intdigest()
+
+    def _done(self, end: int) -> bool:
+        adds_last = self.route.place == self.route.last
+        return (self._reduced if adds_last else self._frames[Kind.FINAL]) > end
+
+    def _next_own(self, end: int) -> Sequence[Buffer] | None:
+        """Return this worker's slots for the next chunk to reduce, or None to receive a frame first."""
+        route, frames = self.route, self._frames
+        summed = frames.get(Kind.REDUCE, end + 1)
+        while self._reduced < summed:
+            results = route.place != route.last and frames[Kind.FINAL] < self._reduced
+            if results and route.place == 0 and self._congested():
+                return None
+            own = self._own(self._reduced, blocking=not results and summed > end)
+            if own is not None or self._link_is_readable():
+                return own
+        return None
+
+    def _own(self, chunk: int, *, blocking: bool) -> Sequence[Buffer] | None:
+        """Return this worker's slots once this chunk is ready. Unless `blocking`, a partial slot may yield None."""
+        arrivals = self.arrivals
+        if arrivals is None and self._complete_slots is None:
+            self._complete_slots = self.own()
+        while self._complete_slots is None:
+            assert arrivals is not None
+            self._complete_slots = arrivals.ready(_ALL)
+            if self._complete_slots is None and arrivals.partial:
+                own = arrivals.ready(chunk)
+                if own is not None or not blocking:
+                    return own
+            if self._complete_slots is None:
+                arrivals.wait(chunk)
+        return self._complete_slots
+
+    def _congested(self) -> bool:
+        """Return whether the next worker is behind, and a frame is waiting to be received."""
+        assert self.previous is not None
+        assert self.following is not None
+        return self.following.issued - self.following.done >= WINDOW and bool(_readable(0, self.previous))
+
+    def _link_is_readable(self) -> bool:
+        """Wait for a frame or for more of this worker's chunks, and return whether a frame has arrived."""
+        assert self.previous is not None
+        assert self.arrivals is not None
+        return self.previous.fileno() in _readable(None, self.previous, self.arrivals)
+
+    def _receive_frame(self, digest: xxhash.xxh3_64) -> None:
+        """Receive the next frame. A partial sum is reduced without a copy if this worker's chunk is ready."""
+        assert self.previous is not None
+        header = self.previous.receive_header()
+        if header.kind is Kind.SHAPE:
+            self._receive_shape(header)
+            return
+        self._check(header)
+        self._frames[header.kind] += 1
+        is_control = header.piece == len(self.chunks)
+        if header.kind is Kind.FINAL:
+            if is_control:
+                self._settled = self._take_settled(self.previous.receive_payload(header), digest.intdigest())
+            else:
+                self._take_final(header.piece, digest)
+        elif is_control:
+            self._incoming_requests = self.previous.receive_payload(header)
+        else:
+            own = self._own(header.piece, blocking=False) if header.piece == self._reduced else None
+            if own is None:
+                self._receive(self.chunks[header.piece])
+            else:
+                self._add(self.previous, own, digest)
+
+    def _add(self, link: Link | None, own: Sequence[Buffer], digest: xxhash.xxh3_64) -> None:
+        """Add this worker's slots to the next chunk and forward it. With `link`, read the partial sum from there."""
+        number, route = self._reduced, self.route
+        if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
+            self._check_shape()
+        chunk = self.chunks[number]
+        mine = self.result[chunk.start : chunk.end]
+        final = route.place == route.last
+        out = mine if final or (route.place == 0 and len(own) == 1) else self._reserved(mine)
+        if route.place == 0:
+            start, own = own[0][chunk.start : chunk.end], own[1:]
+            if not own and not final:
+                out = start  # It is sent without a copy.
+        else:
+            start = mine if link is None else link.payload(mine)
+            self._received.update(start.data)
+        flat_layout.add_in_order(start, own, chunk, out)
+        if link is not None:
+            link.release()
+        self.maybe_nonfinite = self.maybe_nonfinite or flat_layout.may_be_nonfinite(out, chunk)
+        (digest if final else self._sent).update(out.data)
+        self._forward(
+            Kind.FINAL if final else Kind.REDUCE, number, self.slots if final else route.before + route.own, out
+        )
+        self._reduced += 1
+
+    def _conclude(self, after: int) -> None:
+        """Add this worker's requests to the control message. The owner of the last slot settles them."""
+        route, number = self.route, len(self.chunks)
+        requests = self.requests()
+        if self.maybe_nonfinite:
+            requests = _with_nonfinite_slots(
+                requests, self._complete_slots or (), route.before, self.chunks, self.samples
+            )
+        if route.place > 0:
+            incoming = _decode_control(self._incoming_requests, StepRequests)
+            _compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
+            if incoming.sent != self._received.intdigest():
+                reason = f"diverged: partial sums of step {self.step} arrived other than they were sent"
+                raise LinkBroken("previous", reason, diverged=True)
+            requests = step_agreement.merge(incoming, requests)
+        if route.place != route.last:
+            requests = replace(requests, sent=self._sent.intdigest())
+            self._send(Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests))
+        else:
+            self._settled = replace(self.settle(requests), after=after)
+            self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._settled))
+        if route.last == 0 and self.previous is not None:  # The only active worker waits for the message to return.
+            self._frames[Kind.FINAL] = number
+            header = self.previous.receive_header()
+            self._check(header)
+            self.previous.receive_payload(header)
+        self._reduced += 1
+
+    def _take_settled(self, payload: bytes, after: int) -> Settled:
+        settled = _decode_control(payload, Settled)
+        weights = self.witness() if self.route.last == 0 else 0
+        _compare_digests(settled, self.step, chain=self.chain, weights=weights)
+        if settled.after != after:
+            raise LinkBroken(
+                "previous",
+                f"diverged: the result of step {self.step} arrived here with chain {after:016x}, "
+                f"the last active has {settled.after:016x}",
+                diverged=True,
+            )
+        if self.route.passes_final or self.route.last == 0:
+            self._send(Kind.FINAL, len(self.chunks), self.slots, payload)
+        return settled
+
+    def _take_final(self, number: int, digest: xxhash.xxh3_64) -> None:
+        view = self._receive(self.chunks[number])
+        if self.route.passes_final:
+            self._forward(Kind.FINAL, number, self.slots, view)
+        digest.update(view.data)
+
+    def _receive(self, chunk: Chunk) -> Buffer:
+        assert self.previous is not None
+        view = self.result[chunk.start : chunk.end]
+        self.previous.receive_into(view.data)
+        return view
+
+    def _reserved(self, otherwise: Buffer) -> Buffer:
+        """Return shared memory that the next worker reads, if available. `_forward` must be called next."""
+        place = self.following.reserve(otherwise.nbytes) if self.following is not None else None
+        self._in_shared_memory = place is not None
+        return otherwise if place is None else place
+
+    def _forward(self, kind: Kind, chunk: int, coverage: int, values: Buffer) -> None:
+        if self.following is None:
+            return
+        if self._in_shared_memory:
+            self._in_shared_memory = False
+            self.following.send_reserved(kind, self.step, chunk, coverage, values.nbytes)
+        elif (
+            len(self.chunks) - chunk <= len(self.shape.sections)
+            and self.chunks[-1].end - self.chunks[chunk].start < _TAIL
+        ):
+            self.following.send_with_next(kind, self.step, chunk, coverage, values.data)
+        else:
+            self.following.send(kind, self.step, chunk, coverage, values.data)
+
+    def _send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
+        if self.following is not None:
+            self.following.send(kind, self.step, chunk, coverage, payload)
+
+    def _check(self, header: Header) -> None:
+        want = self._frames.get(header.kind)
+        covered = self.slots if header.kind is Kind.FINAL else self.route.before
+        size = None if want is None or header.piece >= len(self.chunks) else self.chunks[header.piece].nbytes
+        if (
+            want is None
+            or header.step != self.step
+            or header.piece != want
+            or header.coverage != covered
+            or (size is not None and header.length != size)
+        ):
+            raise LinkBroken(
+                "previous",
+                f"protocol: {header} while step {self.step}, piece {want}, coverage {covered}, {size} bytes were due",
+            )
+
+
+def _readable(milliseconds: int | None, *sources: Link | Arrivals) -> list[int]:
+    poll = select.poll()
+    for source in sources:
+        poll.register(source.fileno(), select.POLLIN)
+    buffered = [source.fileno() for source in sources if isinstance(source, Link) and source.has_buffered_input]
+    return buffered + [fd for fd, _ in poll.poll(0 if buffered else milliseconds)]
+
+
+def _decode_control(payload: bytes, kind: type[C]) -> C:
+    """Decode a control message from the previous worker."""
+    try:
+        value = step_agreement.decode(payload)
+    except WireError as error:
+        raise LinkBroken("previous", str(error)) from error
+    if not isinstance(value, kind):
+        raise LinkBroken("previous", f"control piece holds {type(value).__name__}, not {kind.__name__}")
+    return value
+
+
+def _compare_digests(other: StepRequests | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
+    """Break the ring if the received digests differ from this worker's. A digest of 0 is not compared."""
+    if other.chain != chain:
+        why = f"before step {step} the chain is {other.chain:016x} there and {chain:016x} here"
+    elif other.weights and weights and other.weights != weights:
+        why = f"step {step} was computed with weights {other.weights:016x} there, {weights:016x} here"
+    elif other.state and state and other.state != state:
+        why = f"in step {step} the optimizer's state is {other.state:016x} there, {state:016x} here"
+    else:
+        return
+    raise LinkBroken("previous", f"diverged: {why}", diverged=True)
+
+
+def _with_nonfinite_slots(
+    requests: StepRequests,
+    slots: Sequence[Buffer],
+    first: int,
+    chunks: Sequence[Chunk],
+    samples: Callable[[int], tuple[int, ...]],
+) -> StepRequests:
+    """Add the sample IDs of each slot with a nonfinite gradient to the notes. `first` is the first slot's index."""
+    notes = {note.slot: note for note in requests.notes}
+    for slot, buffer in enumerate(slots, first):
+        if not flat_layout.is_finite(buffer, chunks):
+            note = notes.get(slot) or SlotNote(slot)
+            notes[slot] = dataclasses.replace(note, nonfinite=samples(slot))
+    return msgspec.structs.replace(requests, notes=tuple(notes[slot] for slot in sorted(notes)))

@@ -1,0 +1,209 @@
+"""The layout of the flat buffer that a step reduces, and the arithmetic on such buffers.
+
+A buffer consists of sections, one for each data type, and it is sent in chunks. Its schema names the tensors that it
+contains. Every element is reduced as ``((g0 + g1) + g2) + ...`` in slot order, whichever worker owns which slot.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+import zlib
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+import numpy as np
+import xxhash
+
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import MALFORMED, ReknitError, WireError
+from reknit.runtime.large_buffers import Buffer, anonymous
+from reknit.worker.links.frames import LARGE, LARGE_PIECE, PIECE
+
+_DTYPES: dict[str, Literal["f4", "f8", "raw"]] = {"f4": "f4", "f8": "f8", "raw": "raw"}
+HUGE_PAGE_THRESHOLD = 1 << 22
+"""Buffers of at least this size use huge pages. The first access to 100 MB then takes 20 ms instead of 220 ms."""
+
+
+class Section(msgspec.Struct, frozen=True):
+    """The byte range ``[start, end)`` of the flat buffer. ``raw`` sections are copied from slot 0, not added."""
+
+    dtype: Literal["f4", "f8", "raw"]
+    start: int
+    end: int
+    # The number of leading bytes that contain gradients. The rest (module buffers and counters) may legitimately
+    # contain NaN or Inf.
+    gradients: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Chunk:
+    """The byte range ``[start, end)`` within one section. Its first `gradients` bytes contain gradients."""
+
+    dtype: Literal["f4", "f8", "raw"]
+    start: int
+    end: int
+    gradients: int = 0
+
+    @property
+    def nbytes(self) -> int:
+        """The length in bytes."""
+        return self.end - self.start
+
+
+@dataclasses.dataclass(frozen=True)
+class Shape:
+    """The layout of a flat buffer. It is the same on all workers in a step, but it can change between steps."""
+
+    sections: tuple[Section, ...]  # They are contiguous from offset 0.
+    schema: bytes = b""  # The output of `pack_schema`.
+
+    @property
+    def nbytes(self) -> int:
+        """The size of a buffer in bytes."""
+        return self.sections[-1].end if self.sections else 0
+
+    def chunks(self, size: int = 0) -> tuple[Chunk, ...]:
+        """Split each section into chunks of at most `size` bytes, a multiple of 8. By default a size is chosen."""
+        return _split(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
+
+    def matches(self, other: Shape) -> bool:
+        """Return whether both shapes place the same tensors at the same offsets."""
+        return self is other or (self.sections == other.sections and self.schema == other.schema)
+
+    def encode(self) -> bytes:
+        """Serialize the shape."""
+        return msgpack_codec.pack([[[s.dtype, s.start, s.end, s.gradients] for s in self.sections], self.schema])
+
+    @staticmethod
+    def decode(data: bytes) -> Shape:
+        """Deserialize a shape. Raises `WireError` if the data is invalid."""
+        try:
+            sections, schema = msgpack_codec.unpack(data)
+            shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), int(g)) for d, a, b, g in sections), b"" + schema)
+        except MALFORMED as error:
+            raise WireError(f"the shape of a flat buffer does not fit: {error}") from error
+        ends = [0, *(s.end for s in shape.sections)]
+        if any(s.start != end or s.end < s.start for s, end in zip(shape.sections, ends, strict=False)):
+            raise WireError("the shape of a flat buffer has gaps")
+        return shape
+
+    def empty(self) -> Buffer:
+        """Allocate an uninitialized buffer. Raises `MemoryError` if that fails."""
+        if self.nbytes < HUGE_PAGE_THRESHOLD:
+            return np.empty(self.nbytes, dtype=np.uint8)
+        try:
+            return np.frombuffer(anonymous(self.nbytes), np.uint8)[: self.nbytes]
+        except OSError as error:
+            raise MemoryError(f"no room for a buffer of {self.nbytes} bytes: {error.strerror}") from error
+
+
+@functools.lru_cache(maxsize=4)
+def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
+    return tuple(
+        Chunk(s.dtype, at, min(at + size, s.end), max(0, min(size, s.start + s.gradients - at)))
+        for s in sections
+        for at in range(s.start, s.end, size)
+    )
+
+
+def add_in_order(start: Buffer, slots: Sequence[Buffer], chunk: Chunk, out: Buffer) -> None:
+    """Add one chunk of each slot, in order, to the partial sum `start`. `out` may be `start`."""
+    if chunk.dtype == "raw" or not slots:
+        if out is not start:
+            out[:] = start
+        return
+    before, total = start.view(chunk.dtype), out.view(chunk.dtype)
+    for slot in slots:
+        np.add(before, slot[chunk.start : chunk.end].view(chunk.dtype), out=total)
+        before = total
+
+
+def may_be_nonfinite(values: Buffer, chunk: Chunk) -> bool:
+    """Return False if all gradients in a chunk are certainly finite. This is cheap while the chunk is in the cache.
+
+    A sum of squares is finite only if every value is finite. It can also overflow, so True is not conclusive.
+    """
+    if not chunk.gradients:
+        return False
+    gradients = values[: chunk.gradients].view(chunk.dtype)
+    return not math.isfinite(np.dot(gradients, gradients))
+
+
+def is_finite(slot: Buffer, chunks: Sequence[Chunk]) -> bool:
+    """Return whether all gradients of a slot are finite."""
+    return not any(
+        chunk.gradients
+        and may_be_nonfinite(slot[chunk.start : chunk.end], chunk)
+        and not np.isfinite(slot[chunk.start : chunk.start + chunk.gradients].view(chunk.dtype)).all()
+        for chunk in chunks
+    )
+
+
+GRADIENT = "gradient"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TensorSpec:
+    """One entry of a buffer's schema."""
+
+    name: str
+    dtype: str  # The name of the torch dtype, without "torch.".
+    shape: tuple[int, ...]
+    role: str = GRADIENT  # "gradient", or the way in which a module buffer is merged.
+
+    @property
+    def description(self) -> str:
+        """The data type and the shape, for error messages."""
+        return f"{self.dtype} {self.shape}"
+
+
+def pack_schema(items: Sequence[TensorSpec]) -> bytes:
+    """Serialize a schema, whose entries are in the order of the layout."""
+    return zlib.compress(msgpack_codec.pack([[i.name, i.dtype, list(i.shape), i.role] for i in items]), 1)
+
+
+def unpack_schema(data: bytes) -> tuple[TensorSpec, ...]:
+    """Deserialize a schema. Raises `WireError` if the data is invalid."""
+    try:
+        plain = msgpack_codec.unpack(msgpack_codec.inflate(data)) if data else []
+        return tuple(TensorSpec(str(n), str(d), tuple(map(int, s)), str(h)) for n, d, s, h in plain)
+    except MALFORMED as error:
+        raise WireError(f"the contents of a flat buffer do not fit: {error}") from error
+
+
+def schema_difference(here: bytes, there: bytes) -> str:
+    """Describe the first difference between two serialized schemas. Returns "" if they are equal."""
+    ours, theirs = ({item.name: item for item in unpack_schema(data)} for data in (here, there))
+    for name in sorted({*ours, *theirs}):
+        mine, other = ours.get(name), theirs.get(name)
+        if mine == other:
+            continue
+        if mine is None or other is None:
+            item, route = (
+                (other, "by the others and not here") if mine is None else (mine, "here and not by the others")
+            )
+            assert item is not None
+            doing = "is trained" if item.role == GRADIENT else "is kept as a buffer"
+            return f"{name} {doing} {route}"
+        return f"{name} is {mine.description} here and {other.description} there"
+    return "" if here == there else "their order differs"
+
+
+class SchemaMismatch(ReknitError):
+    """This worker's slots contain other tensors than the slots that they must be added to."""
+
+    def __init__(self, step: int, own: bytes, told: bytes) -> None:
+        super().__init__(
+            f"workers train different things in step {step}: {schema_difference(own, told)}",
+            hint="what is trained must depend on nothing but the step, or on tracked state",
+        )
+
+
+def rolling_hash(chain: int, buffer: Buffer) -> int:
+    """Return the hash of all results up to `buffer`, given the hash `chain` of all earlier results."""
+    digest = xxhash.xxh3_64(chain.to_bytes(8, "little"))
+    digest.update(buffer.data)
+    return digest.intdigest()

@@ -1,0 +1,98 @@
+"""The collectives that a ring needs besides the all-reduce: an all-gather, and the broadcast of a stored result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import WireError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.links.frames import Header, Kind
+from reknit.worker.links.link import Link, LinkBroken
+
+from .flat_layout import Shape
+from .step_agreement import Committed
+
+
+def all_gather(place: int, size: int, previous: Link | None, following: Link | None, item: Any) -> list[Any]:
+    """Exchange one value for each member, and return all values in ring order.
+
+    A token travels around the ring twice. The first lap collects the values, and the second lap distributes them.
+    """
+    if size == 1 or previous is None or following is None:
+        return [item]
+    if place == 0:
+        _send(following, 1, [item])
+        everything = _receive(previous, 1, size)
+        _send(following, 2, everything)
+        return everything
+    _send(following, 1, [*_receive(previous, 1, place), item])
+    everything = _receive(previous, 2, size)
+    if place < size - 1:
+        _send(following, 2, everything)
+    return everything
+
+
+def _send(link: Link, lap: int, items: list[Any]) -> None:
+    link.send(Kind.TOKEN, 0, lap, len(items), msgpack_codec.pack(items))
+
+
+def _receive(link: Link, lap: int, count: int) -> list[Any]:
+    header = link.receive_header()
+    if header.kind is not Kind.TOKEN or header.piece != lap:
+        raise LinkBroken("previous", f"protocol: {header} while the token of lap {lap} was due")
+    try:
+        items = msgpack_codec.unpack(link.receive_payload(header))
+    except WireError as error:
+        raise LinkBroken("previous", str(error)) from error
+    if not isinstance(items, list) or len(items) != count:
+        raise LinkBroken("previous", f"protocol: token of lap {lap} does not hold {count} entries")
+    return items
+
+
+def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Shape) -> int:
+    """Send a stored result to the next member, and return the ticket of the last frame."""
+    payload = msgpack_codec.pack([msgpack_codec.encode(committed), shape.encode()])
+    ticket = following.send(Kind.RESEND, committed.step, 0, 0, payload)
+    for number, chunk in enumerate(shape.chunks(), 1):
+        ticket = following.send(Kind.RESEND, committed.step, number, 0, buffer.data[chunk.start : chunk.end])
+    return ticket
+
+
+def receive_result(
+    previous: Link, following: Link | None, step: int, take: Callable[[Shape], Buffer]
+) -> tuple[Committed, int, Buffer, Shape]:
+    """Receive the result of `step` into a buffer from `take`, and forward it to `following` if that is given."""
+
+    def next_header(number: int) -> Header:
+        header = previous.receive_header()
+        if header.kind is not Kind.RESEND or header.step != step or header.piece != number:
+            raise LinkBroken("previous", f"protocol: {header} while piece {number} of result {step} was due")
+        return header
+
+    payload = previous.receive_payload(next_header(0))
+    committed, shape = _decode_result_header(step, payload)
+    ticket = following.send(Kind.RESEND, step, 0, 0, payload) if following is not None else 0
+    buffer = take(shape)
+    for number, chunk in enumerate(shape.chunks(), 1):
+        header = next_header(number)
+        view = buffer.data[chunk.start : chunk.end]
+        if header.length != len(view):
+            raise LinkBroken("previous", f"protocol: {header.length} bytes, {len(view)} were due")
+        previous.receive_into(view)
+        if following is not None:
+            ticket = following.send(Kind.RESEND, step, number, 0, view)
+    return committed, ticket, buffer, shape
+
+
+def _decode_result_header(step: int, payload: bytes) -> tuple[Committed, Shape]:
+    try:
+        packed, shape = msgpack_codec.unpack(payload)
+        committed: Committed = msgpack_codec.decode(packed, Committed)
+        shape = Shape.decode(shape)
+    except (WireError, TypeError, ValueError) as error:
+        raise LinkBroken("previous", f"result sent again: {error}") from error
+    if committed.step != step:
+        raise LinkBroken("previous", f"protocol: result of step {committed.step}, {step} was due")
+    return committed, shape

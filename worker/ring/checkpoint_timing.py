@@ -1,0 +1,140 @@
+"""Decides when a worker needs a checkpoint on its own: before it leaves, and while the broker is unreachable."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from reknit.checkpoint.policy import interval_for_overhead
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, Event
+
+FINAL_WRITE_TIMEOUT = 5.0
+"""Seconds for which a worker waits after the run until the final checkpoint is on disk."""
+FINAL_UPLOAD_TIMEOUT = 3600.0
+"""The same limit for an object store, which may be slow. The final checkpoint is all that remains of the run."""
+_AGREEMENT_SHARE = 0.5
+_WRITE_SHARE = 0.9
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CheckpointPolicy:
+    """The checkpoint settings of a run."""
+
+    enabled: bool = False
+    uploads: bool = False  # Checkpoints go to an object store.
+    grace: float = 0.0  # Seconds from the request to leave until the worker is killed.
+    every_steps: int = 0
+    every_seconds: float = 0.0
+    overhead: float = 0.0
+
+
+class LeaveCheckpoint:
+    """Tracks the checkpoint that a leaving worker waits for, because it may be the last worker with those steps.
+
+    The worker waits for up to half of the grace period until the ring has agreed on a checkpoint, and for most of the
+    rest until the checkpoint is on disk. It leaves anyway if that takes longer or if the checkpoint fails.
+    """
+
+    def __init__(self, policy: CheckpointPolicy) -> None:
+        self.saved = 0  # The number of steps in the latest checkpoint that is known to be on disk.
+        self.failed = False  # The checkpoint that this worker waits for cannot be written.
+        self._policy = policy
+        self._grace = policy.grace
+        self._leave_step = -1
+        self._leave_time = 0.0
+        self._requested = self._final = self._latest_ended = ""
+        self._storage_failed = False
+
+    def leave_requested(self, now: float, step: int) -> None:
+        """Start the grace period, with `step` steps committed."""
+        if self._leave_step < 0:
+            self._leave_step, self._leave_time = step, now
+
+    def run_finished(self, now: float, step: int, checkpoint: str) -> None:
+        """Start to wait for the final checkpoint of a run that has finished with `step` steps."""
+        self._final, self.failed = checkpoint, checkpoint == self._latest_ended
+        if self._leave_step < 0:
+            self.leave_requested(now, step)
+            self._grace = FINAL_UPLOAD_TIMEOUT if self._policy.uploads else FINAL_WRITE_TIMEOUT
+
+    def was_cancelled(self, checkpoint: str) -> bool:
+        """Return whether a checkpoint has ended without a storage error, so that another one can replace it."""
+        return checkpoint == self._latest_ended and not self._storage_failed
+
+    def observe(self, event: Event) -> None:
+        """Apply an event of the checkpoint service."""
+        if isinstance(event, CheckpointFailed | CheckpointCommitted):
+            self._latest_ended = event.checkpoint
+            self._storage_failed = isinstance(event, CheckpointFailed) and bool(event.worker)
+        match event:
+            case CheckpointFailed() if event.checkpoint == self._final:
+                self.failed = True
+            case CheckpointRequested() if self._leave_step >= 0 and not event.reassigned:
+                self._requested = event.checkpoint
+            case CheckpointCommitted():
+                self.saved = max(self.saved, event.step)
+                self._requested = "" if event.checkpoint == self._requested else self._requested
+            case CheckpointFailed() if event.checkpoint == self._requested:
+                self._requested = ""
+                self.failed = self._storage_failed  # If only a writer was lost, the service requests it again.
+
+    def is_due(self, now: float, step: int) -> bool:
+        """Return whether the worker still waits for the ring to agree on a checkpoint of `step` steps."""
+        return self._waits(now, _AGREEMENT_SHARE) and self.saved < step
+
+    def is_unwritten(self, now: float) -> bool:
+        """Return whether the steps before the request to leave are unsaved, or the worker may still have to write."""
+        return self._waits(now, _WRITE_SHARE) and (self.saved < self._leave_step or bool(self._requested))
+
+    def is_urgent(self, now: float) -> bool:
+        """Return whether too little of the grace period is left to wait for joining workers."""
+        deadline = self._leave_time + _AGREEMENT_SHARE * self._grace
+        return self._policy.enabled and self._leave_step >= 0 and now >= deadline
+
+    def remaining(self, now: float) -> float:
+        """Return the seconds for which the worker may still wait until an agreed checkpoint is on disk."""
+        return self._leave_time + _WRITE_SHARE * self._grace - now if self._waits(now, _WRITE_SHARE) else 0.0
+
+    def _waits(self, now: float, share: float) -> bool:
+        leaving = self._policy.enabled and self._leave_step >= 0
+        return leaving and not self.failed and now < self._leave_time + share * self._grace
+
+
+class OfflineSchedule:
+    """Applies the run's checkpoint intervals while the broker, and therefore the checkpoint service, is unreachable.
+
+    Attributes:
+        writing: The offline checkpoints that this worker has started and has not yet committed or failed.
+        cost: The training time, in seconds, that the latest offline checkpoint took.
+    """
+
+    def __init__(self, policy: CheckpointPolicy, min_nodes: int, now: float) -> None:
+        self.writing: set[str] = set()
+        self.cost = 0.0
+        self._policy = policy
+        self._min_nodes = min_nodes
+        self._step, self._time = 0, now
+        self._saved_before_leaving = False
+
+    def restart(self, now: float, step: int, *, leaving: bool = False) -> None:
+        """Start the next interval, because a checkpoint of ``step`` steps was taken or restored."""
+        self._step, self._time = step, now
+        self._saved_before_leaving |= leaving
+
+    def is_due(self, now: float, step: int, *, writer: bool, leaving: bool) -> bool:
+        """Return whether this worker should request a checkpoint of ``step`` steps.
+
+        Args:
+            writer: This worker would write the checkpoint. Only the writer knows if the previous one is finished.
+            leaving: This worker was asked to leave, which can leave too few nodes to continue.
+        """
+        policy = self._policy
+        if not policy.enabled:
+            return False
+        if leaving and self._min_nodes > 1 and not self._saved_before_leaving:
+            return True
+        if not writer or self.writing:
+            return False
+        if policy.every_steps and step // policy.every_steps > self._step // policy.every_steps:
+            return True
+        intervals = policy.every_seconds, interval_for_overhead(self.cost, policy.overhead)
+        return any(0 < seconds <= now - self._time for seconds in intervals)

@@ -1,0 +1,231 @@
+"""Runs the ring protocol for several threads. This is the training thread's interface to the ring.
+
+    task = driver.next_task()                               # Blocks. See `tasks`.
+    driver.send(events.SlotComputed(step, slot, buffer))    # See `events`.
+    driver.state.step                                       # Read-only. Hold `driver.lock` to read several values.
+
+The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's effects.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar, assert_never
+
+from reknit.checkpoint.storage import is_address
+from reknit.config.child_process_env import RunContext, WorkerContext
+from reknit.events import Terms, WorkerRefused
+from reknit.runtime.errors import RefusedByJob
+from reknit.sampling.sample_order import SampleSchedule
+from reknit.worker.collective.flat_layout import Shape
+from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.process import cpu_priority
+from reknit.worker.process.liveness_lock import note_generation
+
+from . import events as ev
+from . import instructions as op
+from .buffer_pool import BufferPool
+from .checkpoint_timing import CheckpointPolicy
+from .event_sink import EventSink
+from .ledger_queue import LedgerQueue, Record
+from .partial_slot import PartialSlot
+from .protocol import Config, RingProtocol
+from .tasks import Result, StateCopy, Task
+from .verification import DataQueries
+
+_T = TypeVar("_T")
+
+
+class Network:
+    """Receives the effects that concern connections. `RingThread` overrides these methods, which must not block."""
+
+    def abort_links(self, before: int | None) -> None:
+        """See `AbortLinks`."""
+
+    def restart_catch_up(self) -> None:
+        """See `RestartCatchUp`."""
+
+    def stream_result(self, result: Result) -> None:
+        """Queue a committed result on the catch-up streams that this worker serves."""
+
+
+class RingDriver:
+    """The thread-safe wrapper of one worker's `RingProtocol`.
+
+    Args:
+        shape: The shape of the flat buffer for the parameters that the script trains at the start.
+        data: Answers the protocol's questions about the training data. By default, only `schedule` is used.
+        loss_of: Reads the global mean loss from a result, for the ledger.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        sink: EventSink,
+        schedule: SampleSchedule,
+        shape: Shape,
+        *,
+        data: DataQueries | None = None,
+        loss_of: Callable[[Result], float | None] = lambda _result: None,
+    ) -> None:
+        data = data or DataQueries(schedule.used)
+        # Both threads ask for the same step many times.
+        data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
+        config = _config(context, schedule.slots)
+        self.context = context
+        self.worker = context.worker
+        self.sink = sink
+        self.terms: Terms | None = None  # The run configuration that this worker has registered with.
+        self.lock = threading.Condition()  # Reentrant. It also guards the pool and the partial slot.
+        self.state = RingProtocol(
+            config, data, shape, incarnation=context.incarnation, total=schedule.steps, now=time.monotonic()
+        )
+        self.network = Network()
+        self.pool = BufferPool(shape, self.lock)
+        self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
+        self.partial_slot = PartialSlot(self.state, self.lock, self._abort_links)
+        self._loss_of = loss_of
+
+    def send(self, event: ev.Event) -> None:
+        """Pass an event to the protocol, and perform its effects. Any thread may call this."""
+        with self.lock:
+            self.state.handle(event, time.monotonic())
+            self._perform_effects()
+
+    def next_task(self) -> Task:
+        """Wait for the training thread's next task. Raises the error that has ended the protocol, if any."""
+        with self.lock:
+            while True:
+                task = self.state.next_task(time.monotonic())
+                self._perform_effects()
+                if task is not None:
+                    return task
+                if self.state.error is not None:
+                    raise self.state.error
+                self.lock.wait()
+
+    def next_operation(self) -> op.Operation:
+        """Wait for the ring thread's next operation."""
+        with self.lock:
+            while True:
+                operation = self.state.next_operation(time.monotonic())
+                self._perform_effects()
+                if operation is not None:
+                    return operation
+                self.lock.wait(self.state.poll_interval)
+
+    def enter(self, phase: ev.Phase) -> None:
+        """Set the activity that this worker's heartbeats report."""
+        self.send(ev.PhaseEntered(phase))
+
+    def is_audited(self, step: int, slot: int) -> bool:
+        """Return whether the training thread must send `SlotAudited` for this slot."""
+        with self.lock:
+            return self.state.audit.covers(step, slot)
+
+    def offer_state(self, copy: StateCopy) -> bool:
+        """Pass a received copy of the state to the protocol, and return whether the protocol has accepted it."""
+        with self.lock:
+            self.send(ev.StateReceived(copy))
+            return self.state.pending_load is copy
+
+    def publish_refusal(self, reason: str) -> None:
+        """Notify the job that this worker cannot take part."""
+        self.sink.post(WorkerRefused(worker=self.worker, incarnation=self.state.incarnation, reason=reason))
+
+    def refuse(self, reason: str) -> None:
+        """Notify the job that this worker cannot take part, and make the training thread raise `RefusedByJob`."""
+        self.publish_refusal(reason)
+        self.send(ev.Failed(RefusedByJob(reason)))
+
+    def interrupted(self) -> bool:
+        """Return whether operations on the current ring must stop waiting. This does not take the lock."""
+        return self.state.interrupted
+
+    def wait_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Wait until a condition on the protocol state holds. Returns False after the timeout."""
+        with self.lock:
+            return bool(self.lock.wait_for(condition, timeout))
+
+    def wait_in_ring(self, query: Callable[[], _T | None]) -> _T:
+        """Wait until a query returns a value. Raises `WorldMoved` if the protocol is interrupted first."""
+        with self.lock:
+            while not self.state.interrupted:
+                if (value := query()) is not None:
+                    return value
+                self.lock.wait()
+        raise WorldMoved("the membership changed while the ring was waiting for the training thread")
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Wait for the next change or notification."""
+        with self.lock:
+            self.lock.wait(timeout)
+
+    def notify(self) -> None:
+        """Wake all waiting threads, because something outside the protocol has changed."""
+        with self.lock:
+            self.lock.notify_all()
+
+    def _abort_links(self, before: int | None) -> None:
+        self.network.abort_links(before)
+
+    def _perform_effects(self) -> None:  # noqa: C901, PLR0912 - There is one case for each effect.
+        for effect in self.state.take_effects():
+            match effect:
+                case op.Wake():
+                    self.lock.notify_all()
+                case op.ReleaseBuffers(buffers):
+                    self.pool.give(*buffers)
+                case op.ReleaseResult(result):
+                    self.pool.release(result)
+                case op.Commit(result, publish):
+                    self.network.stream_result(result)
+                    self.ledger.mark_stored(result.of.settled.ledger)
+                    self.ledger.add(Record(result.of, self._loss_of(result)), publish=publish)
+                case op.Publish(event, trace):
+                    self.sink.post(event, trace=trace)
+                case op.RecordSpan(name, start, end, trace, attributes, error):
+                    self.sink.span(name, start, end, trace, error=error, **attributes)
+                case op.FlushLedger():
+                    self.ledger.flush()
+                case op.RewindLedger(step):
+                    self.ledger.rewind(step)
+                case op.ResendLedger():
+                    self.ledger.resend()
+                case op.EnterGeneration(generation):
+                    note_generation(generation)
+                    cpu_priority.end()
+                case op.AbortLinks(before):
+                    self.network.abort_links(before)
+                case op.RestartCatchUp():
+                    self.network.restart_catch_up()
+                case _:
+                    assert_never(effect)
+
+
+def _config(context: WorkerContext, slots: int) -> Config:
+    return Config(
+        run=context.run,
+        worker=context.worker,
+        node=context.node,
+        slots=slots,
+        min_nodes=context.min_nodes,
+        verify_weights=context.verify_weights,
+        alone=context.alone,
+        checkpoints=checkpoint_policy(context),
+    )
+
+
+def checkpoint_policy(context: RunContext) -> CheckpointPolicy:
+    """Extract the checkpoint settings that the protocol needs."""
+    return CheckpointPolicy(
+        enabled=bool(context.checkpoint_dir),
+        uploads=is_address(context.checkpoint_dir),
+        grace=context.grace,
+        every_steps=context.checkpoint_every_steps,
+        every_seconds=context.checkpoint_every_seconds,
+        overhead=context.checkpoint_overhead,
+    )

@@ -1,0 +1,154 @@
+"""Lets the all-reduce start on the first chunks of a slot while the backward pass still computes the rest.
+
+    training thread:  begin(step, slot, buffer), advance(chunks) repeatedly, send `SlotComputed`, end()
+    ring thread:      start_all_reduce(generation), then the methods of `all_reduce.Arrivals`
+
+Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A chunk that was
+handed out can still turn out to be wrong as long as one chunk is held back. The training thread then calls
+`invalidate`, which aborts the links, and the step is reduced again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import threading
+from collections.abc import Callable, Sequence
+
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.link import LinkBroken
+
+from .protocol import RingProtocol
+
+
+class PartialSlot:
+    """Passes this worker's slots to the all-reduce, chunk by chunk. It only reads the protocol state.
+
+    Args:
+        lock: The driver's lock.
+        abort_links: Aborts the links of the generations before the given one.
+    """
+
+    def __init__(self, state: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]) -> None:
+        self.invalidated = ""  # If not empty, the reason why the all-reduce in progress is wrong.
+        self._state = state
+        self._lock = lock
+        self._abort_links = abort_links
+        self._step = self._slot = -1
+        self._buffer: Buffer | None = None
+        self._chunks = 0
+        self._generation = 0
+        self._handed_out = False
+        self._eventfd: io.FileIO | None = None
+        self._signaled = False
+
+    # --------------------------------------------------------------------------------------------- Training thread
+
+    def begin(self, step: int, slot: int, buffer: Buffer) -> bool:
+        """Start to compute a slot into `buffer`. Returns False if it is not this worker's last missing slot."""
+        state = self._state
+        with self._lock:
+            own = state.own_slots()
+            if step != state.step or slot not in own or any(s not in state.computed for s in own if s != slot):
+                return False
+            if self._eventfd is None:
+                self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
+            self._step, self._slot, self._buffer, self._chunks = step, slot, buffer, 0
+            self._signal()
+            return True
+
+    def advance(self, chunks: int) -> None:
+        """Declare that the first `chunks` chunks of the slot are final."""
+        with self._lock:
+            self._chunks = chunks
+            self._signal()
+
+    def invalidate(self, reason: str) -> bool:
+        """Retract all chunks. If any was handed out, this aborts the links and returns True.
+
+        In that case the caller must not reuse the buffer, because a link may still read it.
+        """
+        with self._lock:
+            self._slot = -1
+            handed_out, generation = self._handed_out, self._generation
+            if handed_out:
+                self.invalidated = reason
+            self._signal()
+        if handed_out:
+            self._abort_links(generation + 1)
+        return handed_out
+
+    def end(self) -> None:
+        """Finish the slot, after it was passed to the protocol or abandoned."""
+        if self._slot < 0 and self._buffer is None:
+            return  # Most slots are not partial, and the ring thread does not need to wake up for them.
+        with self._lock:
+            self._slot = -1
+            self._buffer = None
+            self._signal()
+
+    def close(self) -> None:
+        """Close the file descriptor."""
+        with self._lock:
+            if self._eventfd is not None:
+                self._eventfd.close()
+
+    def _signal(self) -> None:
+        self._lock.notify_all()
+        if self._eventfd is not None and not self._eventfd.closed and not self._signaled:
+            os.eventfd_write(self._eventfd.fileno(), 1)
+            self._signaled = True
+
+    # ------------------------------------------------------------------------------------------------- Ring thread
+
+    def start_all_reduce(self, generation: int) -> None:
+        """Start an all-reduce, which has not received any chunks yet."""
+        with self._lock:
+            self.invalidated = ""
+            self._handed_out = False
+            self._generation = generation
+
+    @property
+    def partial(self) -> bool:
+        """Whether some chunks may be ready before the others."""
+        with self._lock:
+            return self._slot >= 0 and self._step == self._state.step
+
+    def ready(self, chunk: int) -> Sequence[Buffer] | None:
+        """Return the buffers of this worker's slots in order if this chunk is final in all of them, or else None."""
+        with self._lock:
+            if self._signaled and self._eventfd is not None:
+                with contextlib.suppress(BlockingIOError):
+                    os.eventfd_read(self._eventfd.fileno())
+                self._signaled = False
+            return self._ready(chunk)
+
+    def wait(self, chunk: int) -> None:
+        """Block until the chunk is ready or `partial` has changed."""
+        with self._lock:
+            before = self.partial
+            while self._ready(chunk) is None and self.partial == before:
+                self._lock.wait()
+
+    def fileno(self) -> int:
+        """Return a descriptor that becomes readable after progress. It exists once `partial` has been True."""
+        assert self._eventfd is not None
+        return self._eventfd.fileno()
+
+    def _ready(self, chunk: int) -> Sequence[Buffer] | None:
+        state = self._state
+        if state.interrupted:
+            raise WorldMoved("the membership changed while slots were being computed")
+        if self.invalidated:
+            raise LinkBroken("next", self.invalidated)
+        if (buffers := state.computed_slots()) is not None:
+            return buffers
+        slots = state.own_slots()
+        usable = self._step == state.step and chunk < self._chunks and state.training_at_step
+        if not usable or any(slot not in state.computed and slot != self._slot for slot in slots):
+            return None
+        assert self._buffer is not None
+        self._handed_out = True
+        return [state.computed.get(slot, self._buffer) for slot in slots]

@@ -1,0 +1,300 @@
+"""Detects and attributes silent data corruption, with digests of the weights and with redundantly computed slots.
+
+Every worker that computes slots takes a digest of its weights after its last slot, and the step commits only if all
+digests are equal. A worker without slots compares its digest before it applies the result. After a mismatch, the
+recovery handshake holds a `majority_vote`. ``collective.redundant_computation`` describes the audit of slots.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal, NamedTuple, Protocol
+
+from reknit.events import Range
+from reknit.runtime.errors import ReknitError
+from reknit.worker.collective import redundant_computation
+from reknit.worker.collective.redundant_computation import Attempt, Verdict
+from reknit.worker.collective.step_agreement import NEVER, Committed
+
+# --------------------------------------------------------------------------------------------------- Majority vote
+
+Subject = Literal["result", "weights", "state"]
+"""What a digest covers: a step's result, the parameters and buffers, or the optimizer's tensors."""
+
+_SCRIPT_THRESHOLD = 5  # The number of differing sketch bytes, out of eight, that a bit flip cannot explain.
+_PLURAL: dict[Subject, str] = {"result": "results", "weights": "weights", "state": "states"}
+_DIFFERENT: dict[Subject, str] = {"result": "another result", "weights": "other weights", "state": "another state"}
+
+
+class Diverged(ReknitError):
+    """The members of a ring have different states, and it is impossible to tell which one is correct."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Ballot:
+    """One member's digest."""
+
+    worker: str
+    digest: int  # 0 if the member has not computed it.
+    verified: bool = True  # False if the member has received its state and has not compared it since.
+    sketch: int = 0  # One byte from each of eight regions of the data, or 0 if unknown.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Mismatch:
+    """A member whose digest differs from the correct one."""
+
+    worker: str
+    what: Subject
+    digest: int
+    right: int  # The correct digest.
+    # The evidence. "majority": the member was outvoted. "script": it was outvoted, and its data differs almost
+    # everywhere, which indicates the script. "own": it found that a result had changed in its own memory.
+    by: Literal["majority", "own", "script"]
+
+    def describe(self, step: int) -> str:
+        """Describe the mismatch for a log message."""
+        if self.by == "own":
+            return f"{self.worker} found its own {_PLURAL[self.what]} changed in step {step}"
+        cause = ", which its script has made" if self.by == "script" else ""
+        return f"{self.worker} held {_DIFFERENT[self.what]} in step {step} than the majority{cause}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class VoteResult:
+    """The outcome of `majority_vote`."""
+
+    right: int = 0  # The correct digest, or 0 if it is not known.
+    wrong: tuple[Mismatch, ...] = ()
+    need_digest: tuple[str, ...] = ()  # If not empty, the vote is undecided until these members have voted.
+
+
+def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteResult:
+    """Find the digest that more than half of the independent voters have. `where` is used in the error message.
+
+    An unverified member only repeats the state of the member that it was copied from. Unverified members with the same
+    digest therefore count as one voter, and they do not count at all if a verified member has that digest.
+
+    Raises:
+        Diverged: The digests differ, all members have voted, and there is no majority.
+    """
+    digests = {b.digest for b in ballots if b.digest}
+    if len(digests) <= 1:
+        return VoteResult(right=next(iter(digests), 0))
+    missing = tuple(b.worker for b in ballots if not b.digest)
+    counts = collections.Counter(b.digest for b in ballots if b.digest and b.verified)
+    for digest in digests:
+        counts[digest] = counts[digest] or 1
+    right, count = max(counts.items(), key=lambda item: item[1])
+    if 2 * count <= sum(counts.values()) + len(missing):
+        if missing:
+            return VoteResult(need_digest=missing)
+        votes = ", ".join(f"{b.worker} {b.digest:016x}" for b in ballots if b.digest)
+        raise Diverged(
+            f"the workers hold different {_PLURAL[what]} {where} and no majority says which is right ({votes})",
+            hint="none of it was committed: the run goes back to its last checkpoint",
+        )
+    outvoted = [b for b in ballots if b.digest not in (0, right)]
+    return VoteResult(
+        right, tuple(Mismatch(b.worker, what, b.digest, right, _cause(b, right, ballots)) for b in outvoted)
+    )
+
+
+def minority(what: Subject, where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
+    """Return the members that are outvoted. Unlike `majority_vote`, this returns nothing if there is no majority."""
+    try:
+        return majority_vote(what, where, ballots).wrong
+    except Diverged:
+        return ()
+
+
+def _cause(wrong: Ballot, right: int, ballots: Sequence[Ballot]) -> Literal["majority", "script"]:
+    expected = next((b.sketch for b in ballots if b.digest == right and b.sketch), 0)
+    differing = sum(a != b for a, b in zip(wrong.sketch.to_bytes(8), expected.to_bytes(8), strict=True))
+    return "script" if wrong.sketch and expected and differing >= _SCRIPT_THRESHOLD else "majority"
+
+
+# --------------------------------------------------------------------------------------------------- Weight digests
+
+
+@dataclasses.dataclass(slots=True)
+class WeightsCheck:
+    """The latest digest of this worker's weights, and the history of its comparisons. Part of the protocol state."""
+
+    enabled: bool = False  # This is the same on all workers of a run.
+    step: int = -1  # The step that the digest belongs to, or -1 if there is no valid digest.
+    digest: int = 0  # The digest of the parameters and buffers.
+    sketch: int = 0  # See `WeightsDigest.sketch`.
+    state: int = 0  # The digest of the optimizers' tensors. It is only taken at checkpoints and after the last step.
+    verified: bool = True  # See `Ballot`.
+    requested: bool = False  # The handshake waits for a digest, which must be taken before the next slot.
+    mismatch: str = ""  # Describes a mismatch that this worker has detected itself, until it starts to resync.
+    corrupted: bool = False  # The weights are known to be wrong, and no state was received since.
+    self_detected: int = 0  # How often this worker has found that its weights differ from the agreed ones.
+    script_mismatches: int = 0  # How often a mismatch was attributed to this worker's script.
+
+    def digest_of(self, step: int) -> int:
+        """Return the digest of the weights for a step, or 0 if it was not taken."""
+        return self.digest if step == self.step else 0
+
+    def record(self, step: int, digest: int, *, state: int = 0, sketch: int = 0) -> None:
+        """Store a new digest."""
+        self.step, self.digest, self.state, self.sketch = step, digest, state, sketch
+
+    def invalidate(self) -> None:
+        """Discard the digest, so that the training thread takes a new one."""
+        self.step, self.digest, self.state = -1, 0, 0
+
+    def reset_for_sync(self) -> None:
+        """Prepare for weights from another worker, which have not been compared yet."""
+        self.invalidate()
+        self.verified, self.mismatch = False, ""
+
+    def found_wrong(self, reason: str, mismatch: Mismatch) -> None:
+        """Record a mismatch that this worker has detected itself."""
+        self.mismatch, self.corrupted = reason, True
+        if mismatch.what == "weights":
+            # No vote classifies this mismatch. If it recurs after a resync, the worker must be evicted eventually.
+            self.self_detected += 1
+            self.script_mismatches += self.self_detected > 1
+
+    def compare(self, step: int, agreed: int) -> bool:
+        """Compare with the digest that the ring has agreed on. Returns False only if both are known and differ."""
+        own = self.digest_of(step)
+        if not agreed or not own:
+            return True
+        self.verified |= own == agreed
+        return own == agreed
+
+
+# -------------------------------------------------------------------------------------------- Redundant computation
+
+
+class DataQueries(NamedTuple):
+    """The protocol's read-only questions about the training data."""
+
+    used_slots: Callable[[int], int]  # The number of slots of a step that contain samples.
+    samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()  # The sample IDs, for error messages.
+    order: Callable[[int], tuple[int, int] | None] = lambda _step: None  # The epoch and its custom sampler's digest.
+    auditable: Callable[[int], bool] = lambda _step: True  # Whether other workers' slots of a step are cheap to fetch.
+    generators: Callable[[], Sequence[str]] = tuple  # The names of the script's own random number generators.
+
+
+class StepView(Protocol):
+    """The part of the protocol state that an audit depends on."""
+
+    worker: str
+    generation: int
+    step: int
+    total: int
+    owners: tuple[Range, ...]
+
+    def own_slots(self) -> list[int]:
+        """Return this worker's nonempty slots of the step in progress."""
+
+
+class AuditState:
+    """The slots that this worker must compute redundantly, and their digests. Part of the protocol state."""
+
+    def __init__(self, view: StepView, data: DataQueries, *, enabled: bool) -> None:
+        self.enabled = enabled
+        self.unproven = False  # This worker has received its state, and none of its slots was compared since.
+        self.start_step = NEVER  # The first step of the worker that has computed slots for the shortest time.
+        self.last_compared = -1  # The latest step in which slots were compared.
+        self.caught = ""  # The latest error that the script has caught instead of producing a gradient.
+        self._view = view
+        self._data = data
+        self._common_errors: set[str] = set()  # All workers have caught these errors, so the data causes them.
+        self._agreed_order: tuple[int, int] | None = None  # The generation and the epoch.
+        self._first_steps: dict[str, int] = {}  # The step since which each worker has had slots.
+        self._owners: tuple[Range, ...] = ()  # The assignment that `_first_steps` reflects.
+        self._step = -1  # The step that the next two attributes belong to.
+        self._attempts: list[Attempt] = []
+        self._contested: int | None = None
+
+    def covers(self, step: int, slot: int) -> bool:
+        """Return whether this worker has to report the digests of a slot."""
+        return step == self._view.step and slot in self._required()
+
+    def next_slot(self) -> int | None:
+        """Return a slot that this worker still has to compute for the audit of the step in progress."""
+        required = self._required()
+        if not required:
+            return None
+        done = collections.Counter(attempt.slot for attempt in self._current_attempts())
+        return next((slot for slot, times in required.items() if done[slot] < times), None)
+
+    def record(self, step: int, slot: int, batch: int, gradient: int, caught: str = "") -> None:
+        """Store the digests of a slot that this worker has computed."""
+        skipped = bool(caught) and caught not in self._common_errors
+        if skipped:
+            self.caught = caught
+        if step == self._view.step:
+            self._move_to(step)
+            self._attempts.append(Attempt(slot, self._view.worker, batch, gradient, skipped, self.unproven))
+
+    def contest(self, slot: int) -> None:
+        """Require several attempts at a slot on which the workers disagree."""
+        self._move_to(self._view.step)
+        self._contested = slot
+
+    def report(self) -> tuple[Attempt, ...]:
+        """Return the attempts for the control message. An epoch's sample order is included once in each ring."""
+        view, order = self._view, self._data.order(self._view.step)
+        if order is None or not view.own_slots() or self._agreed_order == (view.generation, order[0]):
+            return tuple(self._current_attempts())
+        drawn = Attempt(redundant_computation.ORDER, view.worker, order[1], 0, new=self.unproven)
+        return *self._current_attempts(), drawn
+
+    def committed(self, step: int, verdict: Verdict) -> None:
+        """Note that this worker's ring has agreed on a step, and thereby on the sample order of its epoch."""
+        order = self._data.order(step)
+        self._agreed_order = None if order is None else (self._view.generation, order[0])
+        if self.caught and verdict.checked:
+            self._common_errors.add(self.caught)
+        self.caught = ""
+
+    def follow(self, committed: Committed) -> None:
+        """Apply a committed step, whether or not this worker took part. New owners are audited more often."""
+        step, owners = committed.step, committed.owners
+        if not self._owners == owners == committed.settled.owners:
+            active = frozenset(r.worker for r in owners if r.end > r.first)
+            if active - self._first_steps.keys():
+                self.start_step = step
+            if {r.worker for r in committed.settled.owners} - active:
+                self.start_step = step + 1
+            self._first_steps = {worker: self._first_steps.get(worker, step) for worker in active}
+            self._owners = owners
+        if committed.settled.audit.checked:
+            self.last_compared = step
+            self.unproven = self.unproven and not (self._step == step and self._attempts)
+        self._move_to(step + 1)
+
+    def reset_for_sync(self) -> None:
+        """Discard the attempts, because they were computed with weights that will be replaced."""
+        self._attempts = []
+        self.unproven = True
+
+    def last_verified_step(self, workers: Iterable[str], step: int) -> int:
+        """Return the latest step before `step` that was audited, or in which none of these workers had slots."""
+        return max(self.last_compared, min(self._first_steps.get(worker, step) for worker in workers) - 1)
+
+    def _move_to(self, step: int) -> None:
+        if self._step != step:
+            self._step, self._attempts, self._contested = step, [], None
+
+    def _current_attempts(self) -> list[Attempt]:
+        return self._attempts if self._step == self._view.step else []
+
+    def _required(self) -> dict[int, int]:
+        """Return how often this worker has to compute each audited slot, including its own slots."""
+        view, step = self._view, self._view.step
+        if self._step == step and self._contested is not None:  # A skipped slot is contested even without an audit.
+            return {self._contested: redundant_computation.ATTEMPTS} if view.own_slots() else {}
+        due = self.enabled and step < view.total and redundant_computation.due(step, self.start_step)
+        if not due or not self._data.auditable(step):
+            return {}
+        checks = redundant_computation.checks(step, view.owners, self._data.used_slots(step), self.start_step)
+        return collections.Counter(c.slot for c in checks for worker in (c.owner, c.checker) if worker == view.worker)
