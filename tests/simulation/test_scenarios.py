@@ -30,7 +30,7 @@ def test_invariants_hold(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", range(100, 108))
+@pytest.mark.parametrize("seed", range(100, 200))
 def test_invariants_hold_in_many(seed: int) -> None:
     scenario = draw(seed, nodes=60, long=True)
     outcome = play(scenario, seed)

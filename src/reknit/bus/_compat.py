@@ -1,7 +1,7 @@
 """Every use of nats-py's private API.
 
 pyproject.toml limits nats-py to the versions that this module was tested with. Before raising that limit, run
-tests/unit/bus/test_compat.py and tests/integration/security/test_broker.py, including its slow tests.
+tests/integration/bus/test_compat.py and tests/integration/security/test_broker.py, including its slow tests.
 """
 
 from __future__ import annotations

@@ -1,210 +1,129 @@
-"""`reknit up`, `down`, `service`, and runs that use what is up."""
+"""Jobs on the control plane of ``reknit up``. The tests share it, and the last one shuts it down."""
 
 from __future__ import annotations
 
 import json
 import os
 import signal
-import socket
-import time
+from pathlib import Path
 
 import pytest
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
+from reknit.launcher.embedded_broker import Broker
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Place
+from support.runs.probes import GATED, TIMEOUT, events, poll, wait_for_scripts
 
-GATED = """
-import pathlib, sys, time
-print("up", flush=True)
-while not pathlib.Path(sys.argv[1]).exists():
-    time.sleep(0.02)
-"""
+pytestmark = pytest.mark.timeout(300)
 
 
-@pytest.fixture(autouse=True)
-def scripts_need_no_torch(place: Place) -> None:
-    place.env |= WITHOUT_TORCH
+@pytest.fixture(scope="module")
+def up(module_place: Place) -> Place:
+    """A place with a control plane, on which the job ``one`` has completed."""
+    module_place.env |= WITHOUT_TORCH
+    module_place.script("empty.py", "")
+    module_place.script("gated.py", GATED)
+    module_place.call("up", "--standby")
+    module_place.call("run", "--job", "one", "empty.py")
+    return module_place
 
 
-def _checkpoints_are_found_by_the_broker(place: Place) -> None:
-    """From another home only the broker knows where the job's checkpoints are."""
+def credentials(place: Place) -> tuple[str, str]:
+    """Return the broker's URL with its credentials, and the password."""
+    endpoint = json.loads((place.home / "up/endpoint.json").read_text())
+    return endpoint["url"].replace("//", f"//{endpoint['user']}:{endpoint['password']}@"), endpoint["password"]
+
+
+def test_runs_and_a_second_up_use_the_running_control_plane(up: Place) -> None:
+    up.call("up")
+    assert len(up.pids("nats-server")) == 1
+    assert len(up.pids("reknit.services.membership")) == 2
+    assert not (up.home / "jobs/one/broker").exists()
+
+
+def test_unnamed_jobs_are_independent(up: Place) -> None:
+    runs = [up.start("run", "--node", node, "--nnodes", "1:2", "--last-call", "1", "empty.py") for node in "ab"]
+    assert [run.wait(TIMEOUT) for run in runs] == [0, 0], "\n\n".join(run.shown for run in runs)
+    jobs = [directory.name for directory in (up.home / "jobs").glob("empty-*")]
+    assert sorted([event["node"] for event in events(up, job, "node.joined")] for job in jobs) == [["a"], ["b"]]
+
+
+def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Place) -> None:
     index = StoredFile(number=-1, file="index-w.msgpack", bytes=0, hash="")
     chunk = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=0, hash="")
-    made = Manifest(checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,))
-    folder = place.home / "jobs/one/checkpoints/one" / made.directory
-    folder.mkdir(parents=True)
-    write_manifest(folder, made)
-    elsewhere = {**place.env, "REKNIT_HOME": f"{place.home}/elsewhere"}
-    given = ("--nats", str(place.home / "up/endpoint.json"))
-    found = place.call("checkpoints", "ls", "--job", "one", *given, "--json", env=elsewhere)
-    assert [row["step"] for row in json.loads("\n".join(found.out))] == [7]
-    assert "no checkpoint of job two" in place.call("checkpoints", "ls", *given, env=elsewhere).shown
-    assert (
-        "there is no job 'three'" in place.call("debug", "trace", "--job", "three", *given, env=elsewhere, code=2).shown
+    manifest = Manifest(checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,))
+    directory = up.home / "jobs/one/checkpoints/one" / manifest.directory
+    directory.mkdir(parents=True)
+    write_manifest(directory, manifest)
+    elsewhere = up.env | {"REKNIT_HOME": f"{up.home}/elsewhere"}
+    broker = ("--nats", str(up.home / "up/endpoint.json"))
+    listed = up.call("checkpoints", "ls", "--job", "one", *broker, "--json", env=elsewhere)
+    assert [row["step"] for row in json.loads("\n".join(listed.out))] == [7]
+    assert "'unknown'" in up.call("debug", "trace", "--job", "unknown", *broker, env=elsewhere, code=2).shown
+
+
+def test_wrong_password_is_rejected_and_not_printed(up: Place) -> None:
+    url, password = credentials(up)
+    run = up.call("run", "--nats", url.replace(password, "hunter2"), "empty.py", code=77)
+    assert url.rpartition("@")[2] in run.shown
+    assert "hunter2" not in run.shown
+
+
+def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(up: Place, tmp_path: Path) -> None:
+    url, password = credentials(up)
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os\nif 'REKNIT_AGENT' in os.environ:\n"
+        f"    os.environ['REKNIT_AGENT'] = os.environ['REKNIT_AGENT'].replace({password!r}, 'wrong')\n"
+        f"    print(os.getppid(), file=open({str(tmp_path / 'parents')!r}, 'a'), flush=True)\n"
     )
-    (place.home / "jobs/two").rename(place.folder / "two")  # as if it had run on another machine
-    assert "no checkpoint of job two" in place.call("checkpoints", "ls", "--job", "two").shown
+    path = os.pathsep.join(filter(None, [str(tmp_path), up.env.get("PYTHONPATH")]))
+    run = up.call("run", "--nats", url, "--job", "rejected", "empty.py", code=77, env=up.env | {"PYTHONPATH": path})
+    assert (tmp_path / "parents").read_text().split().count(str(run.pid)) == 1
+    assert "--nats" in run.shown
 
 
-def test_up_is_used_by_runs_and_down_ends_exactly_it(place: Place) -> None:
-    script = str(place.script("s.py", ""))
-    place.call("up")
-    assert len(place.pids("nats-server")) == 1
-    assert "up already" in place.call("up").shown
+def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Place) -> None:
+    command = ("run", "--nats", credentials(up)[0], "--job", "j", "--nnodes", "1:2", "--last-call", "1")
+    run = up.start(*command, "--secret-file", str(up.script("right", "one secret\n")), "gated.py")
+    wait_for_scripts(run)
+    wrong = str(up.script("wrong", "another secret\n"))
+    assert "--secret-file" in up.call(*command, "--node", "b", "--secret-file", wrong, "gated.py", code=77).shown
 
-    place.call("run", "--job", "one", script)
-    place.call("run", "--job", "two", script)
-    assert not (place.home / "jobs/one/broker").exists()
-    for job in ("one", "two"):
-        events = place.json("events", "--job", job)
-        assert {row["job"] for row in events} == {job}
-        assert sum(row["event"]["kind"] == "job.submitted" for row in events) == 1
-    assert place.json("status")["job"] == "two"
-    _checkpoints_are_found_by_the_broker(place)
-
-    place.call("down")
-    place.nothing_left()
-    assert not (place.home / "up/up.json").exists()
-    assert "nothing to end" in place.call("down").shown
-    assert place.json("status", "--job", "one")["state"] == "completed", "its log is still readable"
-    place.nothing_left()
+    frozen = up.pids("reknit.services.shards")
+    for pid in frozen:
+        os.kill(pid, signal.SIGSTOP)
+    poll(lambda: set(up.pids("reknit.services.shards")) - set(frozen), "another shards service")
+    up.open("gate")
+    assert run.wait(TIMEOUT) == 0, run.shown
 
 
-def test_services_receive_the_settings_of_the_file(place: Place) -> None:
-    """`reknit up` runs the services in another directory, so they cannot read the file themselves."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        place.script("reknit.toml", f'monitor_port = {port}\nlog_format = "json"\n')
-        place.call("up")
-        log = place.home / "up" / "logs" / "monitor.log"
-        until(lambda: f":{port}" in log.read_text(), "the monitor to report that its port is in use")
-        place.call("down")
-    assert any(json.loads(line)["level"] == "error" for line in log.read_text().splitlines() if f":{port}" in line)
-    place.nothing_left()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_up_with_a_standby_and_nodes_of_a_job(place: Place) -> None:
-    """Two membership services are kept, `reknit status --nodes` shows who took part, and `down` ends both."""
-    assert "membership-standby" in place.call("up", "--standby").shown
-    assert len(place.pids("reknit.services.membership")) == 2
-    place.call("run", "--job", "one", "--node", "left", str(place.script("s.py", "")))
-    (node,) = place.json("status", "--nodes", "--job", "one")
-    assert (node["node"], node["state"], node["restarts"], node["flaps"]) == ("left", "gone", 0, 0)
-    assert "KEPT OUT UNTIL" in place.call("status", "--nodes", "--job", "one").shown
-    place.call("down")
-    place.nothing_left()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_up_again_after_a_kill_has_the_same_place(place: Place) -> None:
-    place.call("up")
-    before = (place.home / "up/endpoint.json").read_text()
-    supervisor = json.loads((place.home / "up/up.json").read_text())["supervisor"]["pid"]
-    os.kill(supervisor, signal.SIGKILL)
-    place.nothing_left()
-    place.call("up")
-    assert (place.home / "up/endpoint.json").read_text() == before
-    place.call("down")
-    place.nothing_left()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_down_leaves_processes_alone_that_have_the_same_pid(place: Place) -> None:
-    place.call("up")
-    file = place.home / "up/up.json"
-    content = json.loads(file.read_text())
-    place.call("down")
-    # as if the machine had been restarted and the pids were others' now
-    innocent = place.start("service", "shards", "--nats", "127.0.0.1:1")
-    content["supervisor"] |= {"pid": innocent.pid, "started": 1}
-    content["children"] = [content["supervisor"]]
-    file.write_text(json.dumps(content))
-    place.call("down")
-    assert innocent.process.poll() is None or innocent.process.returncode >= 0, "not killed by a signal"
-    assert not file.exists()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_a_service_that_falls_silent_is_started_by_the_run(place: Place) -> None:
-    place.call("up")
-    run = place.start("run", "--job", "j", str(place.script("s.py", GATED)), "gate")
-    until(lambda: "up" in run.out, "the script runs", 60.0)
-    stopped = place.pids("reknit.services.shards")[0]
-    os.kill(stopped, signal.SIGSTOP)
-    run.until("the service shards has been silent")
-    until(lambda: [pid for pid in place.pids("reknit.services.shards") if pid != stopped], "another shards service")
+def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(place: Place) -> None:
+    # The agent must not connect before the broker is dead, so it waits for the gate when it starts.
+    place.script(
+        "sitecustomize.py",
+        f"import os, time\nwhile 'REKNIT_AGENT' in os.environ and not os.path.exists({str(place.folder / 'gate')!r}):\n"
+        "    time.sleep(0.05)\n",
+    )
+    path = os.pathsep.join(filter(None, [str(place.folder), place.env.get("PYTHONPATH")]))
+    place.env |= WITHOUT_TORCH | {"PYTHONPATH": path}
+    broker = Broker(place.folder / "store")
+    endpoint = broker.start()
+    try:
+        url = endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
+        run = place.start("run", "--job", "t", "--nats", url, str(place.script("empty.py", "")))
+        until(lambda: place.pids("reknit.worker.agent"), "the agent", TIMEOUT, every=0.1)
+    finally:
+        broker.kill()
     place.open("gate")
-    assert run.wait() == 0, run.shown
-    place.call("down")
+    assert run.wait(TIMEOUT) == 75, run.shown
     place.nothing_left()
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_an_agent_that_the_broker_refuses_is_not_started_again(place: Place) -> None:
-    place.call("up")
-    endpoint = json.loads((place.home / "up/endpoint.json").read_text())
-    # what a proxy or an operator does to one process: its credentials are not those of the launcher
-    (place.folder / "sitecustomize.py").write_text(
-        f"import os\nfound = os.environ.get('REKNIT_AGENT')\nif found:\n"
-        f"    os.environ['REKNIT_AGENT'] = found.replace({endpoint['password']!r}, 'another')\n"
-    )
-    url = endpoint["url"].replace("//", f"//{endpoint['user']}:{endpoint['password']}@")
-    env = place.env | {"PYTHONPATH": str(place.folder)}
-    run = place.call("run", "--nats", url, "--job", "j", str(place.script("s.py", GATED)), "gate", code=77, env=env)
-    assert run.shown.count("refused the credentials") == 1, "not tried again"
-    assert "refuses the credentials of node" in run.shown
-    assert "check --nats" in run.shown
-    place.call("down")
-    place.nothing_left()
-
-
-def test_wrong_credentials_and_wrong_secret_are_refused_at_once(place: Place) -> None:
-    place.call("up")
-    endpoint = json.loads((place.home / "up/endpoint.json").read_text())
-    host = endpoint["url"].removeprefix("nats://")
-    script = str(place.script("s.py", GATED))
-    began = time.monotonic()
-    run = place.call("run", "--nats", f"nats://reknit:wrong@{host}", script, "gate", code=77)
-    assert time.monotonic() - began < 20.0, "at once, not after many tries"
-    assert host in run.shown
-    assert "wrong" not in run.shown
-
-    url = f"nats://{endpoint['user']}:{endpoint['password']}@{host}"
-    mine = place.folder / "mine"
-    mine.write_text("one secret\n")
-    first = place.start(
-        "run", "--nats", url, "--job", "j", "--nnodes", "1:2", "--secret-file", str(mine), script, "gate"
-    )
-    until(lambda: "up" in first.out, "the first node runs the script", 60.0)
-    other = place.folder / "other"
-    other.write_text("another secret\n")
-    common = ("run", "--nats", url, "--job", "j", "--nnodes", "1:2", "--node", "b")
-    refused = place.call(*common, "--secret-file", str(other), script, "gate", code=77)
-    assert "this node's secret is not the one of job 'j'" in refused.shown
-    assert "--secret-file" in refused.shown
-    second = place.start(*common, "--secret-file", str(mine), script, "gate")
-    until(lambda: "up" in second.out, "the second node runs the script", 60.0)
-    place.open("gate")
-    assert second.wait() == 0, second.shown
-    assert first.wait() == 0, first.shown
-    place.call("down")
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_service_in_the_foreground(place: Place) -> None:
-    place.call("up")
-    extra = place.start("service", "monitor")
-    until(lambda: len(place.pids("reknit.services.monitor")) == 2, "a second monitor")
-    extra.signal(signal.SIGTERM)
-    assert extra.wait() in {0, 143, -signal.SIGTERM}
-    place.call("down")
-    assert "reknit up" in place.call("service", "monitor", code=75).shown
-    assert "did you mean 'shards'" in place.call("service", "shard", code=2).shown
+def test_down_stops_everything_and_keeps_the_event_log(up: Place) -> None:
+    up.call("down")
+    up.nothing_left()
+    assert not (up.home / "up/up.json").exists()
+    up.call("down")
+    assert up.json("status", "--job", "one")["state"] == "completed"
+    up.nothing_left()

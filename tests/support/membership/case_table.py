@@ -47,7 +47,7 @@ ROWS = (
         (
             "unit/membership/world/test_failed_runs.py::test_the_budget_is_one_for_the_whole_job",
             "unit/membership/world/test_failed_runs.py::test_a_small_budget_is_kept",
-            "e2e/cli/elasticity/test_membership_cases.py::test_workers_of_different_nodes_fail_and_all_count_on_one_counter",
+            "e2e/cli/elasticity/test_membership.py::test_failures_on_all_nodes_share_one_restart_budget",
         ),
     ),
     Row(
@@ -63,7 +63,7 @@ ROWS = (
         "the others stand by as spares in every world, and one takes over when a place is free",
         (
             "unit/membership/world/test_formation.py::test_extras_are_spares_and_a_spare_takes_over",
-            "e2e/cli/elasticity/test_membership_cases.py::test_an_extra_node_stands_by_in_every_world_and_takes_over",
+            "e2e/cli/elasticity/test_membership.py::test_spare_takes_over_from_a_failed_worker",
         ),
     ),
     Row(
@@ -72,7 +72,7 @@ ROWS = (
         (
             "unit/membership/world/test_formation.py::test_the_last_call_is_bounded_and_the_option_has_its_effect",
             "unit/membership/world/test_formation.py::test_staggered_nodes_all_come_in",
-            "e2e/cli/elasticity/test_membership_cases.py::test_nodes_that_start_staggered_wait_for_a_bounded_last_call",
+            "e2e/cli/elasticity/test_membership.py::test_training_starts_after_the_last_call",
         ),
     ),
     Row(
@@ -80,8 +80,7 @@ ROWS = (
         "one world of all of them; launchers that submit at once make one job",
         (
             "unit/membership/world/test_formation.py::test_simultaneous_starts_make_one_world_whatever_the_order_of_arrival",
-            "e2e/cli/test_run.py::test_two_runs_at_the_same_time_make_one_job",
-            "e2e/cli/elasticity/test_membership_cases.py::test_nodes_that_start_at_once_make_one_job_and_one_world",
+            "e2e/cli/test_run.py::test_simultaneous_launchers_form_one_job",
         ),
     ),
     Row(
@@ -89,7 +88,7 @@ ROWS = (
         "order is the log's, then the name's; no time is compared",
         (
             "unit/membership/test_cases.py::test_equal_times_are_no_tie",
-            "e2e/cli/elasticity/test_membership_cases.py::test_clocks_that_stand_still_are_no_tie_and_no_trap",
+            "e2e/cli/elasticity/test_membership.py::test_job_tolerates_frozen_and_jumping_wall_clocks",
         ),
     ),
     Row(
@@ -165,7 +164,7 @@ ROWS = (
             "unit/membership/test_cases.py::test_no_clock_of_a_speaker_counts",
             "unit/membership/world/test_damping.py::test_a_broker_whose_clock_is_set_back_holds_nobody_for_longer_than_the_longest",
             "unit/membership/world/test_joining.py::test_a_dead_id_may_come_back_at_once_and_elsewhere_even_with_a_clock_set_back",
-            "e2e/cli/elasticity/test_membership_cases.py::test_clocks_that_differ_and_are_set_disturb_nobody",
+            "e2e/cli/elasticity/test_membership.py::test_job_tolerates_frozen_and_jumping_wall_clocks",
         ),
     ),
     Row(
@@ -179,8 +178,8 @@ ROWS = (
         (
             "unit/membership/world/test_ending.py::test_a_second_run_of_the_job_starts_clean_and_generations_go_on",
             "unit/membership/world/test_ending.py::test_late_news_of_the_run_before_is_not_this_runs",
-            "e2e/cli/test_run.py::test_a_finished_job_leaves_no_trap",
-            "e2e/cli/elasticity/test_membership_cases.py::test_a_jobs_name_is_used_again_and_jobs_without_a_name_never_meet",
+            "e2e/cli/test_run.py::test_completed_job_can_be_inspected_and_its_name_reused",
+            "e2e/cli/test_up.py::test_unnamed_jobs_are_independent",
             "integration/membership/test_process.py::test_bad_news_about_one_job_does_not_touch_another",
         ),
     ),

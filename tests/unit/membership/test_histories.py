@@ -86,10 +86,10 @@ def test_whatever_happens(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(3600)
 def test_whatever_happens_for_longer() -> None:
     """REKNIT_HISTORIES and REKNIT_SEED say how many and from which seed on; a failure names its own."""
-    begin, count = int(os.environ.get("REKNIT_SEED", "0")), int(os.environ.get("REKNIT_HISTORIES", "100"))
+    begin, count = int(os.environ.get("REKNIT_SEED", "0")), int(os.environ.get("REKNIT_HISTORIES", "1000"))
     for seed in range(begin, begin + count):
         chance = random.Random(seed)
         actions = [

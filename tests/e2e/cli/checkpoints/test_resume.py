@@ -1,118 +1,204 @@
-"""The same command resumes a job's unfinished run. For object stores, see test_object_store.py."""
+"""Which run a command resumes, and from which step. For object stores, see test_object_store.py."""
 
 from __future__ import annotations
 
 import json
-import shutil
+import re
 import signal
 from typing import Any
 
+import msgspec
+import psutil
 import pytest
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
+from reknit.config import child_process_env
 from support.launchers import WITHOUT_TORCH, Command, Place
-from support.runs.tiny import TINY
+from support.runs.probes import (
+    GATED,
+    TIMEOUT,
+    TRAINING,
+    committed_steps,
+    events,
+    latest_checkpoint_step,
+    members,
+    poll,
+    wait_for_scripts,
+    wait_for_steps,
+)
 
-pytestmark = pytest.mark.timeout(240)
-SCRIPT = """
-import pathlib, time
-print("started", flush=True)
-while not pathlib.Path("gate").exists():
-    time.sleep(0.02)
-"""
+pytestmark = pytest.mark.timeout(500)
 
 
 def start(place: Place, *arguments: str, home: str = "") -> Command:
-    place.script("plain.py", SCRIPT)
+    """Start a launcher without torch. A different ``home`` stands for a different machine."""
+    place.script("plain.py", GATED)
     env = place.env | WITHOUT_TORCH | {"REKNIT_HOME": f"{place.home}{home}"}
     return place.start("run", "--checkpoint-dir", "saved", *arguments, env=env)
+
+
+def rejected(place: Place, *arguments: str, home: str = "") -> str:
+    run = start(place, *arguments, home=home)
+    assert run.wait() == 2, run.shown
+    return run.shown
 
 
 def record(place: Place) -> Any:
     return json.loads((place.folder / "saved/t/run.json").read_text())
 
 
+def manifests(place: Place) -> list[Manifest]:
+    return [item.manifest for item in list_manifests(place.folder / "saved", "t") if item.manifest is not None]
+
+
 def interrupt(place: Place, *arguments: str, home: str = "", step: int = 0) -> Any:
     """Start a run, kill all of its processes, and return its record. With ``step``, give the run a checkpoint."""
-    start(place, *arguments, home=home).until("started")
+    wait_for_scripts(start(place, *arguments, home=home))
     place.clean()
     if step:
         run = record(place)["run"]
         index, chunk = StoredFile(-1, "index-w.msgpack", 0, ""), StoredFile(0, "chunk-00000-w.safetensors", 0, "")
-        manifest = Manifest(f"{run}-1", step, "t", run, step, index, (chunk,))
+        manifest = Manifest(f"{run}-1", len(manifests(place)) + 1, "t", run, step, index, (chunk,))
         (directory := place.folder / "saved/t" / manifest.directory).mkdir()
         write_manifest(directory, manifest)
     return record(place)
 
 
-def test_different_arguments_start_a_new_run_when_there_is_no_checkpoint(place: Place) -> None:
-    first = interrupt(place, "--job", "t", "plain.py", "a")
-    second = interrupt(place, "--job", "t", "plain.py", "b")
-    assert (second["run"] != first["run"], second["resume_run"]) == (True, "")
-
-
-@pytest.mark.parametrize("new_machine", [False, True])
-def test_same_command_resumes_and_different_arguments_need_an_override(place: Place, new_machine: bool) -> None:
+def test_same_command_resumes_the_latest_run_of_any_machine(place: Place) -> None:
     first = interrupt(place, "--job", "t", "plain.py", "a", step=5)
-    if new_machine:
-        shutil.rmtree(place.home)
-    refused = start(place, "--job", "t", "plain.py", "b")
-    assert refused.wait() == 2
-    assert "add --resume latest to resume that run with this command, add --resume never" in refused.shown
-    assert interrupt(place, "--job", "t", "plain.py", "a")["resume_run"] == first["run"]
-    assert interrupt(place, "--job", "t", "--resume", "latest", "plain.py", "b")["resume_run"] == first["run"]
-    assert interrupt(place, "--job", "t", "--resume", "never", "plain.py", "b")["resume_run"] == ""
-
-
-def test_first_machine_resumes_the_run_of_the_second_machine(place: Place) -> None:
-    first = interrupt(place, "--job", "t", "plain.py", step=5)
-    second = interrupt(place, "--job", "t", "plain.py", home="-b", step=9)
-    third = interrupt(place, "--job", "t", "plain.py")
+    for home in ("", "-b"):
+        assert "--resume latest" in rejected(place, "--job", "t", "plain.py", "b", home=home)
+    second = interrupt(place, "--job", "t", "plain.py", "a", home="-b", step=9)
+    assert second["resume_run"] == first["run"]
+    third = interrupt(place, "--job", "t", "plain.py", "a")
     assert (third["resume_run"], third["first_run"]) == (second["run"], first["run"])
 
 
-@pytest.mark.slow
-def test_simultaneous_launches_write_and_resume_separate_runs(place: Place) -> None:
-    """The second launch resumes the first one's run while that is still training. The first one commits last."""
-    place.script("tiny.py", TINY)
+def test_resume_flag_selects_the_run(place: Place) -> None:
+    assert "--resume" in rejected(place, "--job", "t", "--resume", "latest", "plain.py")
+    long = interrupt(place, "--job", "t", "plain.py", step=9)
+    # Without --job, the same command does not resume.
+    short = interrupt(place, "--rdzv-id", "t", "plain.py", step=5)
+    assert short["resume_run"] == ""
 
-    def launch(home: str) -> Command:
-        flags = ("--job", "t", "--checkpoint-dir", "saved", "--checkpoint-every-steps", "10", "--keep", "10000")
-        env = place.env | {"REKNIT_HOME": f"{place.home}{home}"}
-        command = place.start("run", *flags, "tiny.py", "gate", "100000", env=env)
-        command.until("written: ", 120.0)
-        return command
-
-    first = launch("")
-    first_run = record(place)["run"]
-    assert "checkpoint.restored" not in {row["event"]["kind"] for row in place.json("events", "--job", "t")}
-    second = launch("-b")
-    second_run = record(place)["run"]
-    assert second_run != first_run == record(place)["resume_run"]
-    for command in (second, first):
-        command.process.send_signal(signal.SIGINT)
-        command.wait()
-
-    saved = [item.manifest for item in list_manifests(place.folder / "saved", "t") if item.manifest is not None]
-    assert saved[0].run == first_run
-    for command, run in ((first, first_run), (second, second_run)):
-        written = [line for line in command.shown.splitlines() if "written: " in line]
-        assert all(run in line for line in written), command.shown
-    latest = next(manifest for manifest in saved if manifest.run == second_run)
-    assert f"restored from checkpoint {latest.checkpoint} " in launch("-c").shown
+    # An earlier run has trained further than the latest one, so the user must choose.
+    ambiguous = rejected(place, "--job", "t", "--resume", "latest", "plain.py")
+    assert long["run"] in ambiguous
+    assert short["run"] in ambiguous
+    assert interrupt(place, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"] == long["run"]
 
 
-def test_run_is_new_without_job_flag(place: Place) -> None:
-    interrupt(place, "--rdzv-id", "t", "plain.py", step=5)
-    assert interrupt(place, "--rdzv-id", "t", "plain.py")["resume_run"] == ""
+def test_joining_node_ignores_its_own_resume_flag(place: Place) -> None:
+    """Otherwise its workers could restore a checkpoint of an earlier run."""
+    interrupt(place, "--job", "t", "plain.py", step=5)
+    for node, resume in (("a", "never"), ("b", "latest")):
+        size = ("--nnodes", "1:2", "--last-call", "1")
+        wait_for_scripts(start(place, "--job", "t", *size, "--node", node, "--resume", resume, "plain.py"))
+    assert record(place)["resume_run"] == ""
+    for joined in events(place, "t", "node.joined")[-2:]:
+        variable = psutil.Process(joined["pid"]).environ()[child_process_env.AGENT]
+        agent = msgspec.json.decode(variable, type=child_process_env.AgentContext)
+        assert (agent.resume, agent.resume_run) == (False, "")
 
 
 def test_damaged_record_is_an_error_unless_resume_never_is_given(place: Place) -> None:
     (place.folder / "saved/t").mkdir(parents=True)
     (place.folder / "saved/t/run.json").write_text("{")
     place.open("gate")
-    refused = start(place, "--job", "t", "plain.py")
-    assert refused.wait() != 0
-    assert "failed to read the record of the job's latest run" in refused.shown
+    failed = start(place, "--job", "t", "plain.py")
+    assert failed.wait() != 0
+    assert "--resume never" in failed.shown
     assert start(place, "--job", "t", "--resume", "never", "plain.py").wait() == 0
     assert record(place)["completed"]
+
+
+def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(place: Place) -> None:
+    """After the restart, the job is stopped with a spare present, which must not delay the final checkpoint."""
+    place.script("train.py", TRAINING)
+    command = ("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "2", "--spares", "1", "train.py")
+    first = place.start(*command)
+    wait_for_steps(first)
+    poll(lambda: events(place, "t", "shards.committed"), "steps in the event log")
+    killed = members(place, "t")
+    first.process.kill()
+    first.wait()
+    place.nothing_left()
+
+    second = place.start(*command)
+    wait_for_steps(second)
+    assert len(events(place, "t", "job.submitted")) == 1
+    (restored,) = poll(lambda: events(place, "t", "checkpoint.restored"), "the restart")
+    assert (restored["checkpoint"], restored["step"], restored["memory"]) == ("", 0, False)
+    # The evidence varies. On a loaded machine, TCP probes find the old workers before the new agent replaces them.
+    worlds = events(place, "t", "world.changed")
+    assert {worker for world in worlds for worker in world["removed"]} == killed.keys()
+    poll(lambda: len(members(place, "t")) == 3, "the spare")
+    poll(lambda: place.json("status", "--job", "t")["state"] == "running", "a healthy job")
+
+    place.call("stop", "--job", "t")
+    assert second.wait(TIMEOUT) == 143, second.shown
+    assert latest_checkpoint_step(place, "t") == committed_steps(place, "t")
+    assert place.json("ledger", "verify", "--job", "t")["ok"]
+
+
+def test_simultaneous_launches_write_and_resume_separate_runs(place: Place) -> None:
+    """The second launch resumes the first one's run while that is still training. The first one commits last."""
+    place.script("train.py", TRAINING)
+
+    def launch(home: str) -> tuple[Command, str]:
+        flags = ("--job", "t", "--checkpoint-dir", "saved", "--checkpoint-every-steps", "10", "--keep", "10000")
+        env = place.env | {"REKNIT_HOME": f"{place.home}{home}"}
+        command = place.start("run", "--ring", *flags, "train.py", env=env)
+        wait_for_steps(command)
+        run = record(place)["run"]
+        poll(lambda: any(manifest.run == run for manifest in manifests(place)), "a checkpoint of the run")
+        return command, run
+
+    first, first_run = launch("")
+    assert not events(place, "t", "checkpoint.restored")
+    second, second_run = launch("-b")
+    assert second_run != first_run == record(place)["resume_run"]
+    for command in (second, first):
+        command.signal(signal.SIGINT)
+        assert command.wait(TIMEOUT) == 130, command.shown
+    assert manifests(place)[0].run == first_run
+
+    latest = next(manifest for manifest in manifests(place) if manifest.run == second_run)
+    third, _ = launch("-c")
+    assert latest.checkpoint in third.shown
+
+
+SCHEDULED = """
+import sys
+import torch
+from torch.utils.data import TensorDataset
+import reknit
+
+epochs, micro_batch = int(sys.argv[1]), int(sys.argv[2])
+torch.manual_seed(0)
+data = TensorDataset(torch.randn(240, 4), torch.randn(240, 1))
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=60 // micro_batch * epochs)
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer, cosine=cosine)
+    for step in ring.steps(data, micro_batch=micro_batch, slots=4, epochs=epochs, seed=0):
+        for x, y in step:
+            step.backward(torch.nn.functional.mse_loss(model(x), y))
+        optimizer.step()
+        cosine.step()
+        if ring.lead:
+            print("AT", step.index, cosine.T_max, flush=True)
+"""
+
+
+def test_run_resumes_with_more_epochs_and_a_different_batch_size(place: Place) -> None:
+    """See ourownstory/neural_prophet#828."""
+    place.script("train.py", SCHEDULED)
+    run = ("run", "--ring", "--job", "t")
+    place.call(*run, "train.py", "2", "10", within=TIMEOUT)
+    resumed = place.call(*run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5", within=TIMEOUT)
+    # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning names it.
+    assert re.findall(r"AT (\d+) (\d+)", resumed.shown) == [(str(step), "12") for step in range(24, 48)]
+    assert "cosine" in resumed.shown
+    assert place.json("ledger", "verify", "--job", "t")["ok"]

@@ -1,140 +1,63 @@
-"""A platform says beforehand that it takes a machine away: the node leaves in time, the others go on."""
+"""A node leaves gracefully when its platform announces a preemption."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from reknit.launcher.preemption import CLOUDS, Notices, notice
-from reknit.runtime.errors import UsageError
 from support.launchers import Place
-from support.runs.jobs import PATIENCE, Job
+from support.runs.probes import (
+    TIMEOUT,
+    TRAINING,
+    events,
+    latest_checkpoint_step,
+    members,
+    poll,
+    steps_done,
+    wait_for_steps,
+)
 from support.servers.metadata_service import MetadataService
 
-AWS, PREEMPTED, MAINTENANCE, AZURE = CLOUDS["aws"][0], *CLOUDS["gcp"], CLOUDS["azure"][0]
-BACK = '{"action": "terminate", "time": "2026-12-21T12:03:00Z"}'
+pytestmark = pytest.mark.timeout(400)
 
 
-def event(kind: str, *machines: str) -> str:
-    told = f'"EventType": "{kind}", "Resources": {list(machines)}, "NotBefore": "Mon, 21 Dec 2026 12:03:47 GMT"'
-    return f'{{"DocumentIncarnation": 1, "Events": [{{{told}}}]}}'.replace("'", '"')
-
-
-@pytest.mark.parametrize(
-    ("url", "answer", "said"),
-    [
-        (AWS, BACK, "AWS takes this instance back at 12:03 UTC"),
-        (AWS, BACK.replace("terminate", "hibernate"), "AWS hibernates this instance at 12:03 UTC"),
-        (PREEMPTED, "FALSE\n", ""),
-        (PREEMPTED, "TRUE\n", "Google Cloud takes this instance back"),
-        (MAINTENANCE, "NONE", ""),
-        (MAINTENANCE, "MIGRATE_ON_HOST_MAINTENANCE", ""),
-        (MAINTENANCE, "TERMINATE_ON_HOST_MAINTENANCE", "Google Cloud stops this instance: maintenance"),
-        (AZURE, '{"DocumentIncarnation": 1, "Events": []}', ""),
-        (AZURE, event("Preempt", "set_3"), "Azure takes this machine back at 12:03 UTC"),
-        (AZURE, event("Preempt", "set_1", "set_2"), ""),
-        (AZURE, event("Freeze", "set_3"), ""),
-        ("http://10.0.0.1/x", " false\n", ""),
-        ("http://10.0.0.1/x", "at noon\nor later", "http://10.0.0.1/x says: at noon"),
-    ],
-)
-def test_what_clouds_say(url: str, answer: str, said: str) -> None:
-    assert notice(url, answer, "set_3") == said
-
-
-@pytest.fixture
-def service() -> Iterator[MetadataService]:
+def test_notice_drains_the_node_and_the_last_node_saves(place: Place) -> None:
+    place.script("train.py", TRAINING)
+    command = ("run", "--ring", "--job", "j", "--nnodes", "1:2", "--last-call", "60")
+    place.call("up")
     with MetadataService().serving() as service:
-        yield service
+        url = f"{service.url}/latest/meta-data/spot/instance-action"
+        staying = place.start(*command, "--node", "a", "--preempt-file", str(place.folder / "notice"), "train.py")
+        leaving = place.start(*command, "--node", "b", "--preempt-url", url, "train.py")
+        wait_for_steps(leaving)
+        pid = poll(lambda: members(place, "j").get("a-0"), "a-0 to be a member")["pid"]
+
+        service.instance_action = '{"action": "terminate", "time": "2026-12-21T12:03:00Z"}'
+        leaving.until("12:03")
+        leaving.signal(signal.SIGTERM)  # The announced shutdown must not count as a second signal.
+        assert leaving.wait(TIMEOUT) == 143, leaving.shown
+    (left,) = events(place, "j", "node.left")
+    assert "12:03" in left["reason"]
+    wait_for_steps(staying, 2)
+    assert [member["pid"] for member in members(place, "j").values()] == [pid]
+    assert not events(place, "j", "ring.broken"), "no step was interrupted"
+
+    place.script("notice.new", "scheduled maintenance").replace(place.folder / "notice")
+    assert staying.wait(TIMEOUT) == 143, staying.shown
+    assert "scheduled maintenance" in staying.shown
+    assert latest_checkpoint_step(place, "j") == steps_done(staying)
 
 
-async def test_each_cloud_is_asked_as_it_wants_to_be(
-    service: MetadataService, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
-    told: list[str] = []
-
-    async def look(path: str, file: str = "") -> str:
-        return await Notices(file, service.url + path, lambda text, _: told.append(text)).look()
-
-    aws, google = "/latest/meta-data/spot/instance-action", "/computeMetadata/v1/instance/preempted"
-    azure = "/metadata/scheduledevents?api-version=2020-07-01"
-    assert [await look(path) for path in (aws, google, azure, "/plain")] == [""] * 4
-    assert not told
-    service.instance_action, service.preempted, service.plain = BACK, "TRUE", "soon"
-    service.events = [{"EventType": "Preempt", "Resources": ["set_3"], "NotBefore": ""}]
-    said = [await look(path) for path in (aws, google, azure, "/plain")]
-    assert said[:2] == ["AWS takes this instance back at 12:03 UTC", "Google Cloud takes this instance back"]
-    assert said[2:] == ["Azure takes this machine back", f"{service.url}/plain says: soon"]
-    (tmp_path / "notice").write_text("the landlord wants the room\n")
-    assert await look("/plain", str(tmp_path / "notice")) == "the landlord wants the room"
-
-
-async def test_a_service_that_does_not_answer_is_told_once(service: MetadataService) -> None:
-    told: list[str] = []
-    notices = Notices("", f"{service.url}/nothing", lambda text, _: told.append(text))
-    assert [await notices.look() for _ in range(3)] == [""] * 3
-    assert len(told) == 1
-    assert "400" in told[0]
-    with pytest.raises(asyncio.TimeoutError):
-        await asyncio.wait_for(Notices("", "", print).wait(), 0.01)
-
-
-def test_what_cannot_be_meant(place: Place) -> None:
-    (place.folder / "notice").touch()
-    script = str(place.script("train.py", ""))
-    there = place.call("run", "--preempt-file", str(place.folder / "notice"), script, code=UsageError.exit_code)
-    assert "remove it if it is left from an earlier time" in there.shown
-    assert "aws, gcp, azure" in place.call("run", "--preempt-url", "ibm", script, code=UsageError.exit_code).shown
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_a_node_with_a_notice_leaves_and_the_last_one_saves(place: Place, service: MetadataService) -> None:
-    job = Job(place, "j")
-    job.up()
-    gone = place.folder / "gone"
-    job.node("a", "--nnodes", "1:2", "--preempt-file", str(gone))
-    job.node("b", "--nnodes", "1:2", "--preempt-url", f"{service.url}/latest/meta-data/spot/instance-action")
-    job.until_trains({"a-0", "b-0"})
-    staying = job.pid("a-0")
-
-    service.instance_action = BACK
-    leaving = job.launchers.pop("b")
-    leaving.until("AWS takes this instance back at 12:03 UTC: this node drains, a go on")
-    leaving.signal(signal.SIGTERM)  # the machine shuts down: nobody is in more of a hurry
-    assert leaving.wait(PATIENCE) == 143
-    assert "killing" not in leaving.shown
-    [left] = job.events("node.left")
-    assert left["reason"] == "drained: AWS takes this instance back at 12:03 UTC"
-    job.until_trains({"a-0"})
-    assert job.pid("a-0") == staying
-    assert not job.events("ring.broken"), "no step was interrupted"
-
-    gone.write_text("the landlord wants the room")
-    last = job.launchers.pop("a")
-    assert last.wait(PATIENCE) == 143
-    assert "the landlord wants the room: stopping, after a checkpoint of the last step" in last.shown
-    assert place.json("checkpoints", "ls", "--job", "j")[0]["step"] == job.check()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_slurm_signals_every_process_at_once(place: Place) -> None:
-    """Launcher, agent, workers, services and the broker too: https://slurm.schedmd.com/scancel.html."""
-    job = Job(place, "j")
-    launcher = job.node("a", "--nproc-per-node", "2")
-    job.until_trains({"a-0", "a-1"})
+def test_job_saves_when_all_of_its_processes_receive_sigterm(place: Place) -> None:
+    """Slurm also signals the services and the broker: https://slurm.schedmd.com/scancel.html."""
+    run = place.start("run", "--ring", "--job", "j", "--nproc-per-node", "2", str(place.script("train.py", TRAINING)))
+    wait_for_steps(run, 5)
     for pid in place.processes():
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    assert launcher.wait(PATIENCE) == 143
-    saved = place.json("checkpoints", "ls", "--job", "j")[0]["step"]
-    assert saved == max(step.step for step in job.steps()) + 1, launcher.shown
+    assert run.wait(TIMEOUT) == 143, run.shown
+    assert latest_checkpoint_step(place, "j") == steps_done(run), run.shown
     place.nothing_left()

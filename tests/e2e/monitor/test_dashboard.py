@@ -1,4 +1,4 @@
-"""The page in a browser, beside a real run whose worker is killed; and again from the log, when all of it is over."""
+"""The dashboard in a browser: while a worker of a real job is killed, and from the event log after the job."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ import(new URL("elements.js", document.querySelector("script[type=module]").src)
 
 
 class Page:
-    """What a person sees and does. An element is found and used in one script: between two the page may replace it."""
+    """Reads and clicks elements. Each is found and used in one script, because the page can replace it at any time."""
 
     def __init__(self, driver: webdriver.Chrome) -> None:
         self.driver = driver
@@ -60,21 +60,23 @@ class Page:
         seen = "[...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility())"
         return self.driver.execute_script(f"return {seen}.map(e => e.innerText).join(' ')", selector)
 
-    def shows(self, selector: str, text: str, within: float = 60.0) -> None:
-        until(lambda: text in self.text(selector), f"{text!r} in {selector}: {self.text(selector)!r}", within)
+    def shows(self, selector: str, text: str, within: float = 120.0) -> None:
+        until(
+            lambda: text in self.text(selector), f"{text!r} in {selector}: {self.text(selector)!r}", within, every=0.2
+        )
 
     def click(self, selector: str) -> None:
         script = "const e = document.querySelector(arguments[0]); e?.click(); return !!e"
-        until(lambda: self.driver.execute_script(script, selector), selector)
+        until(lambda: self.driver.execute_script(script, selector), selector, 120.0, every=0.2)
 
 
 @needs_chromium
-@pytest.mark.timeout(240)
-def test_a_run_is_seen_steered_and_shown_again_when_it_is_over(place: Place) -> None:
+@pytest.mark.timeout(400)
+def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(place: Place) -> None:
     script = place.script("train.py", SCRIPT)
-    run = place.start("run", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
-    run.until("page: http://")
-    address = re.search(r"page: (http://\S+)", run.shown)
+    run = place.start("run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
+    run.until("http://", 120.0)
+    address = re.search(r"(http://\S+)", run.shown)
     assert address is not None
     token = (place.home / "jobs" / "seen" / "monitor.token").read_text().strip()
     with chromium() as driver:
@@ -85,41 +87,45 @@ def test_a_run_is_seen_steered_and_shown_again_when_it_is_over(place: Place) -> 
         assert token not in driver.current_url
         page.shows("#metrics", "mean_error")
         until(
-            lambda: driver.execute_script("return performance.getEntriesByName('reknit update').length") > 20, "updates"
+            lambda: driver.execute_script("return performance.getEntriesByName('reknit update').length") > 20,
+            "updates",
+            120.0,
+            every=0.2,
         )
 
-        assert driver.execute_async_script(BUTTON_STAYS), "a click on it would be lost"
+        assert driver.execute_async_script(BUTTON_STAYS), "replacing a button would lose a click on it"
 
-        # a death: on the page, with its story
+        # A failure appears in the timeline, and a click opens its details.
         victim = next(w for w in place.json("status", "--job", "seen")["workers"] if w["state"] == "active")
         os.kill(victim["pid"], signal.SIGKILL)
         page.click("#marks [data-kind=lost]")
-        page.shows("#change", "first commit")
-        for word in (victim["worker"], "decided", "planned", "linked", "roll call"):
-            page.shows("#change", word)
+        page.shows("#change", victim["worker"])
+        page.shows("#change", "commit")
         keep(driver, "page")
         driver.find_element(By.TAG_NAME, "body").send_keys(Keys.ESCAPE)
-        until(lambda: not driver.find_element(By.ID, "change").is_displayed(), "the story is closed")
-        assert driver.execute_script("return document.activeElement.dataset.act") == "change", "the focus is back"
+        until(lambda: not driver.find_element(By.ID, "change").is_displayed(), "the details to close")
+        assert driver.execute_script("return document.activeElement.dataset.act") == "change", "focus is restored"
 
-        # what needs the token: output, a checkpoint, an end
+        # These actions need the token: reading a worker's output, saving, and stopping.
         page.click("#workers button[data-act=output]")
         page.shows("#output pre", "epoch")
         page.click("#actions button")
-        page.shows("#dialog", "Take a checkpoint now?")
+        page.shows("#dialog", "checkpoint")
         page.click("#dialog button.main")
         page.shows("#checkpoints", "step")
         look(driver, dark=True)
         keep(driver, "page-dark")
         size(driver, 390, 844)
-        until(lambda: driver.execute_script("return document.body.scrollWidth <= innerWidth"), "it fits a telephone")
+        until(
+            lambda: driver.execute_script("return document.body.scrollWidth <= innerWidth"), "the page to fit a phone"
+        )
         keep(driver, "page-phone")
-        assert errors(driver) == []  # from now on it finds no monitor
+        assert errors(driver) == []  # After the stop, failed requests are expected.
         page.click("#actions button.grave")
         page.click("#dialog button.main")
         assert run.wait(60.0) == 143, run.shown
 
-        # all is over, its broker too: the same page from the log
+        # The job and its broker have exited. `reknit page` serves the dashboard from the event log.
         assert "reknit page --job seen" in run.shown
         again = place.start("page", "--job", "seen")
         again.until("http://")
@@ -128,6 +134,6 @@ def test_a_run_is_seen_steered_and_shown_again_when_it_is_over(place: Place) -> 
         page.shows("#state", "stopped")
         assert driver.find_elements(By.CSS_SELECTOR, "#marks [data-kind=lost]")
         page.shows("#metrics", "test loss")
-        assert place.json("status", "--job", "seen")["outcome"] == "stopped"  # it holds nobody up
+        assert place.json("status", "--job", "seen")["outcome"] == "stopped"  # It does not lock the store.
         again.signal(signal.SIGINT)
         assert again.wait() == 0

@@ -1,4 +1,4 @@
-"""The wheel, built through the sdist as an installer would, holds all of the package and nothing else."""
+"""The wheel, built from the sdist as an installer would, contains the whole package and nothing else."""
 
 import os
 import subprocess
@@ -34,16 +34,16 @@ def build(out: Path, *options: str) -> Built:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
-    """Build without isolation: no index is asked, so it takes a second."""
+    """Build without isolation: this needs no package index and is fast."""
     return build(tmp_path_factory.mktemp("dist"), "--no-isolation")
 
 
-def modules(*folders: str) -> set[str]:
-    """Every Python file under the folders themselves, not behind a link, as a path from the root."""
-    return {str(file.relative_to(ROOT)) for folder in folders for file in (ROOT / folder).rglob("*.py")}
+def modules(*directories: str) -> set[str]:
+    """Return the Python files in these directories, relative to the root. Symbolic links are not followed."""
+    return {str(file.relative_to(ROOT)) for directory in directories for file in (ROOT / directory).rglob("*.py")}
 
 
-def test_wheel_holds_every_module_of_the_one_import_tree(built: Built) -> None:
+def test_wheel_contains_every_module(built: Built) -> None:
     names = set(zipfile.ZipFile(built.wheel).namelist())
     wanted = {name.removeprefix("src/") for name in modules("src")}
     wanted |= {f"reknit/{name}" for name in modules("services", "worker")}
@@ -55,7 +55,7 @@ def test_wheel_holds_every_module_of_the_one_import_tree(built: Built) -> None:
     assert {f"reknit/{file.relative_to(ROOT)}" for file in page.rglob("*") if file.is_file()} <= names
 
 
-def test_wheel_holds_real_files_and_one_top_level_package(built: Built) -> None:
+def test_wheel_contains_regular_files_and_one_top_level_package(built: Built) -> None:
     wheel = zipfile.ZipFile(built.wheel)
     links = [info.filename for info in wheel.infolist() if (info.external_attr >> 16) & 0o170000 == 0o120000]
 
@@ -75,7 +75,7 @@ def test_wheel_declares_command_license_and_python(built: Built) -> None:
     assert "License-Expression: Apache-2.0" in metadata
 
 
-def test_sdist_holds_what_a_rebuild_and_its_tests_need(built: Built) -> None:
+def test_sdist_contains_sources_and_tests(built: Built) -> None:
     with tarfile.open(built.sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
 
@@ -83,7 +83,7 @@ def test_sdist_holds_what_a_rebuild_and_its_tests_need(built: Built) -> None:
     assert {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "Makefile", "constraints.txt"} <= names
 
 
-def test_installed_wheel_imports_with_the_source_out_of_reach(built: Built, tmp_path: Path) -> None:
+def test_installed_wheel_imports_without_the_source_tree(built: Built, tmp_path: Path) -> None:
     site = tmp_path / "site"
     zipfile.ZipFile(built.wheel).extractall(site)
     code = "import reknit.services.monitor as s, reknit.worker.ring as w; print(s.__file__, w.__file__)"

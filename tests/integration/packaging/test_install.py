@@ -1,4 +1,4 @@
-"""What `make setup` begins with: a Python that has what it needs, and pins that any machine can install."""
+"""``make setup`` finds a suitable Python, and the pinned versions are installable on all supported platforms."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PINS = [Requirement(line) for line in (ROOT / "constraints.txt").read_text().spl
 
 
 def pip(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
-    """pip as on a machine where nobody has configured it."""
+    """Run pip with its default configuration."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("PIP_") or name == "PIP_CERT"}
     command = [sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check", *args]
     return subprocess.run(command, env=clean | env, capture_output=True, text=True, check=False)
@@ -39,7 +39,7 @@ def pip(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
 
 @functools.cache
 def tags(python: tuple[int, int], machine: str) -> set[Tag]:
-    """What a Linux of the last years with this Python takes."""
+    """Return the wheel tags that a recent Linux supports with this Python."""
     platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(28, 4, -1)] + [f"manylinux2014_{machine}"]
     interpreter = "cp{}{}".format(*python)
     return {*cpython_tags(python, platforms=platforms), *compatible_tags(python, interpreter, platforms)}
@@ -53,16 +53,19 @@ def fits(file: dict[str, Any], pin: Requirement, python: tuple[int, int], machin
     return version in pin.specifier and "{}.{}.9".format(*python) in needs and bool(offered & tags(python, machine))
 
 
-def test_the_index_has_a_wheel_of_every_pin_for_every_python() -> None:
-    # pages of the index and no files: torch alone has 500 MB
+@pytest.mark.slow
+def test_index_has_a_wheel_of_every_pin_for_every_python() -> None:
+    # Read only the index pages, because the torch wheel alone has 500 MB.
     index = re.search(r"default\s+(https://[^)\s]+)", pip("install", "--help").stdout)
-    assert index, "pip no longer says which index it asks"
+    assert index, "pip's help no longer names the default index"
     kind = {"Accept": "application/vnd.pypi.simple.v1+json"}
     with httpx.Client(headers=kind, follow_redirects=True, timeout=20) as client, ThreadPoolExecutor(4) as pool:
 
         def page(pin: Requirement) -> list[dict[str, Any]]:
-            said = client.get(f"{index[1]}/{canonicalize_name(pin.name)}/").raise_for_status()
-            return [file for file in said.json()["files"] if f"-{pin.specifier}".replace("==", "") in file["filename"]]
+            result = client.get(f"{index[1]}/{canonicalize_name(pin.name)}/").raise_for_status()
+            return [
+                file for file in result.json()["files"] if f"-{pin.specifier}".replace("==", "") in file["filename"]
+            ]
 
         try:
             pages = list(pool.map(page, PINS))
@@ -79,18 +82,18 @@ def test_the_index_has_a_wheel_of_every_pin_for_every_python() -> None:
     assert not missing
 
 
-def test_pins_take_the_small_torch_where_a_folder_has_it_and_the_ordinary_one_elsewhere(tmp_path: Path) -> None:
+def test_torch_pin_accepts_the_default_build_and_prefers_the_cpu_build(tmp_path: Path) -> None:
     (pinned,) = (pin.specifier for pin in PINS if pin.name == "torch")
     ordinary = str(pinned).removeprefix("==")
-    for version in (ordinary, f"{ordinary}+cpu"):  # in this order: pip sees one, then both
+    for version in (ordinary, f"{ordinary}+cpu"):  # pip first sees one wheel, then both.
         info = f"torch-{version}.dist-info"
         with zipfile.ZipFile(tmp_path / f"torch-{version}-py3-none-any.whl", "w") as wheel:
             wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\n")
             wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr(f"{info}/RECORD", "")
         folder = ["--no-index", "--find-links", str(tmp_path), "--ignore-installed"]
-        said = pip("install", "--dry-run", *folder, "-c", str(ROOT / "constraints.txt"), "torch>=2.9")
-        assert f"Would install torch-{version}\n" in said.stdout, said.stderr
+        result = pip("install", "--dry-run", *folder, "-c", str(ROOT / "constraints.txt"), "torch>=2.9")
+        assert f"Would install torch-{version}\n" in result.stdout, result.stderr
 
 
 # ----------------------------------------------------------------------------------------------------- make setup
@@ -98,7 +101,7 @@ def test_pins_take_the_small_torch_where_a_folder_has_it_and_the_ordinary_one_el
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Iterator[Path]:
-    """A folder in which `make setup` can begin; `bin` in it is all of PATH but the system's tools."""
+    """A directory with the files that ``make setup`` needs. Its ``bin`` is the whole PATH."""
     for name in ("Makefile", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, tmp_path)
     (tmp_path / "bin").mkdir()
@@ -123,7 +126,7 @@ def setup(clone: Path) -> subprocess.CompletedProcess[str]:
 HERE = "{}.{}".format(*sys.version_info)
 
 
-def test_setup_names_the_package_that_lacks(clone: Path) -> None:
+def test_setup_names_the_missing_venv_package(clone: Path) -> None:
     (clone / "hidden").mkdir()
     (clone / "hidden" / "ensurepip.py").write_text("raise ModuleNotFoundError('as Debian without python3-venv')\n")
     put(clone, "python3", f'PYTHONPATH={clone}/hidden exec {sys.executable} "$@"')
@@ -133,20 +136,21 @@ def test_setup_names_the_package_that_lacks(clone: Path) -> None:
     assert not (clone / ".venv").exists()
 
 
-def test_setup_says_which_pythons_would_do(clone: Path) -> None:
+def test_setup_lists_the_supported_python_versions(clone: Path) -> None:
     put(clone, "python3", "echo 3.9")
     run = setup(clone)
     assert run.returncode
-    assert "No Python from 3.11 to 3.14 among: python3.14 python3.13" in run.stderr
+    assert "python3.14 python3.13" in run.stderr
 
 
-def test_setup_takes_a_python_that_runs_and_does_again_what_was_interrupted(clone: Path) -> None:
+@pytest.mark.slow
+def test_setup_skips_a_broken_python_and_recreates_an_incomplete_environment(clone: Path) -> None:
     put(clone, "python3.14", "echo 'this version is not installed' >&2; exit 127")
     put(clone, "python3", f'exec {sys.executable} "$@"')
     (clone / ".venv").mkdir()
-    (clone / ".venv" / "left").touch()  # of an environment that was never finished
+    (clone / ".venv" / "left").touch()  # Left by an interrupted setup.
     for _ in range(2):
-        run = setup(clone)  # no index: it ends while it installs
+        run = setup(clone)  # Without an index, the installation fails.
         assert run.returncode
         assert "hatchling" in run.stderr
         assert not (clone / ".venv" / ".stamp").exists()

@@ -1,0 +1,51 @@
+"""With ``--foresee act``, a worker that leaks memory is replaced before it runs out."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.agents import until
+from support.launchers import Place
+from support.runs.jobs import Job
+from support.runs.probes import TIMEOUT
+from support.runs.step_notes import SCRIPT
+
+pytestmark = pytest.mark.timeout(500)
+
+LIMIT_MIB = 900
+LEAK = f'''
+import ctypes
+import signal
+
+libc = ctypes.CDLL(None)
+libc.malloc.restype = ctypes.c_void_p
+libc.malloc.argtypes = [ctypes.c_size_t]
+
+
+def leak(ring):
+    """Leak 2 MiB in worker a-0, and kill it at the limit as the kernel would."""
+    if ring.id == "a-0":
+        ctypes.memset(libc.malloc(2 << 20), 1, 2 << 20)
+        pages = int(pathlib.Path("/proc/self/statm").read_text().split()[1])
+        if pages * os.sysconf("SC_PAGE_SIZE") > {LIMIT_MIB} << 20:
+            os.kill(os.getpid(), signal.SIGKILL)
+'''
+LEAKY = SCRIPT.replace("\nwith reknit.join() as ring:", f"{LEAK}\n\nwith reknit.join() as ring:").replace(
+    "        optimizer.step()\n", "        optimizer.step()\n        leak(ring)\n"
+)
+
+
+def test_leaking_worker_is_replaced_without_interrupting_a_step(place: Place) -> None:
+    job = Job(place, "j", script=LEAKY)
+    job.up()
+    for node in "ab":
+        job.node(node, "--ring", "--nnodes", "2", "--foresee", "act", "--memory", str(LIMIT_MIB))
+    until(lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement", 2 * TIMEOUT, every=0.5)
+    job.until_trains({"a-1", "b-0"})
+    (drain,) = job.events("job.drain")
+    assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-growth/a-0/1")
+    assert [event["code"] for event in until(lambda: job.events("worker.exited"), "a-0 to exit", TIMEOUT)] == [0]
+    assert job.events("ring.broken") == []
+    assert all(world["planned"] for world in job.worlds()[1:])
+    job.stop()
+    job.check()

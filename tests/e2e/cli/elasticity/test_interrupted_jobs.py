@@ -1,0 +1,51 @@
+"""A scheduler takes all nodes away at once, and later starts them again."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from support.agents import until
+from support.launchers import Place
+from support.runs.jobs import Job
+from support.runs.probes import TIMEOUT, latest_checkpoint_step, poll
+
+pytestmark = pytest.mark.timeout(600)
+
+FLAGS = ("--ring", "--nnodes", "2:3")
+
+
+def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(place: Place) -> None:
+    job = Job(place, "j", epochs=60)
+    job.up()
+    for node in "abc":
+        job.node(node, *FLAGS)
+    job.until_trains({"a-0", "b-0", "c-0"})
+
+    def is_gone(worker: str) -> bool:
+        status = place.json("status", "--job", "j")
+        states = {row["worker"]: row["state"] for row in status["workers"]}
+        return worker not in status["world"]["members"] and states[worker] in {"lost", "dead", "finished"}
+
+    job.launchers.pop("c").process.kill()
+    poll(lambda: is_gone("c-0"), "the worker of the killed launcher to be reported as lost")
+
+    for launcher in job.launchers.values():
+        launcher.signal(signal.SIGTERM)
+    assert [launcher.wait(TIMEOUT) for launcher in job.launchers.values()] == [143, 143]
+    noted, committed = len(job.steps()), max(step.step for step in job.steps()) + 1
+    assert latest_checkpoint_step(place, "j") == committed
+    assert place.json("status", "--job", "j")["state"] == "interrupted"
+
+    job.go()
+    for node in "ab":
+        job.node(node, *FLAGS)
+    until(lambda: len(job.steps()) > noted, "training to resume", TIMEOUT, every=0.2)
+    assert [launcher.wait(TIMEOUT) for launcher in job.launchers.values()] == [0, 0]
+    assert min(step.step for step in job.steps()[noted:]) == committed
+
+    assert job.node("c", *FLAGS).wait(TIMEOUT) == 0
+    assert len(job.events("job.submitted")) == 1
+    assert job.check() == job.total
+    assert "job-below-min" not in {event["alert"] for event in job.events("monitor.alert")}

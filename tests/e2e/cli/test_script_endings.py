@@ -1,0 +1,192 @@
+"""The ways in which a ring mode script can end.
+
+Several cases come from public reports: huggingface/transformers#28544 (early stopping),
+Lightning-AI/pytorch-lightning#1455 (a SIGTERM handler) and #2940 (folds), sdatkinson/neural-amp-modeler#501 (Ctrl-C).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from support.agents import until
+from support.launchers import Command, Place
+from support.runs.probes import TIMEOUT, events, latest_checkpoint_step, members, poll
+
+pytestmark = pytest.mark.timeout(400)
+
+SETUP = """
+import hashlib, os, pathlib, signal, sys, time
+import torch
+import torch.nn.functional as F
+from torch.utils.data import TensorDataset
+import reknit
+
+torch.manual_seed(0)
+x = torch.randn(240, 8)
+data = TensorDataset(x, (x.sum(1) > 0).long())
+model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+def train(step, seconds=0.0):
+    for inputs, labels in step:
+        time.sleep(seconds)
+        step.backward(F.cross_entropy(model(inputs), labels))
+    optimizer.step()
+"""
+
+
+def start(place: Place, source: str, workers: int) -> Command:
+    script = str(place.script("train.py", SETUP + source))
+    return place.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", str(workers), script)
+
+
+# The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last step is 143.
+EARLY_STOPPING = """
+values = reknit.Values(best=float("inf"), bad_epochs=0)
+kill = pathlib.Path("kill")
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer, values=values)
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=60, seed=0):
+        if step.index == 100 and ring.id == "n-1" and kill.exists():
+            kill.unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+        train(step, 0.1 if step.index >= 100 and ring.id.startswith("n-") else 0.0)
+        if step.ends_epoch:
+            metric = max(0.5, 2 - 0.1 * step.epoch)
+            values.bad_epochs = 0 if metric < values.best else values.bad_epochs + 1
+            values.best = min(values.best, metric)
+            if values.bad_epochs == 8:
+                break
+    weights = b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())
+    print("END", step.index, hashlib.sha256(weights).hexdigest(), flush=True)
+"""
+
+
+def test_early_stopping_ends_at_the_same_step_when_a_worker_is_replaced(place: Place) -> None:
+    place.open("kill")
+    run = start(place, EARLY_STOPPING, 2)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert not (place.folder / "kill").exists()
+    env = place.env | {"OMP_NUM_THREADS": "1"}
+    baseline = subprocess.check_output([sys.executable, "train.py"], cwd=place.folder, env=env, text=True)
+    assert baseline.startswith("END 143 ")
+    assert set(re.findall(r"END .*", run.shown)) == {baseline.strip()}
+    assert latest_checkpoint_step(place, "t") == 144
+
+
+# After its handler has run, n-2 ignores the signal, and the other workers save and leave the loop.
+SIGTERM_HANDLER = """
+received = []
+signal.signal(signal.SIGTERM, lambda *_: received.append(True))
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=100_000, seed=0):
+        train(step, 0.05)
+        pathlib.Path(f"{ring.id}.trains").touch()
+        if received and ring.id != "n-2":
+            torch.save(model.state_dict(), f"{ring.id}.pt")
+            break
+"""
+
+
+def test_only_the_signaled_worker_leaves_when_script_handles_sigterm(place: Place) -> None:
+    run = start(place, SIGTERM_HANDLER, 4)
+    until(lambda: len(list(place.folder.glob("*.trains"))) == 4, "all workers to train", TIMEOUT)
+    pids = {name: member["pid"] for name, member in members(place, "t").items()}
+
+    place.call("scale", "2", "--job", "t")
+    poll(lambda: members(place, "t").keys() == {"n-0", "n-1"}, "n-2 and n-3 to leave")
+    os.kill(pids["n-1"], signal.SIGTERM)
+    poll(lambda: set(pids.values()) & place.processes().keys() == {pids["n-0"]}, "all workers but n-0 to exit")
+    assert {file.name for file in place.folder.glob("*.pt")} == {"n-1.pt", "n-3.pt"}
+
+    (place.folder / "n-0.trains").unlink()
+    until((place.folder / "n-0.trains").exists, "n-0 to continue", TIMEOUT)
+    place.call("stop", "--job", "t")
+    assert run.wait(TIMEOUT) in {0, 143}, run.shown  # The last worker's handler can end the loop first.
+    assert place.json("ledger", "verify", "--job", "t")["ok"]
+
+
+CTRL_C = """
+try:
+    with reknit.join() as ring:
+        ring.track(model=model, optimizer=optimizer)
+        for step in ring.steps(data, micro_batch=10, slots=4, epochs=100_000, seed=0):
+            train(step, 0.05)
+            print("training", step.index, flush=True)
+except KeyboardInterrupt:
+    print("caught-interrupt", flush=True)
+if ring.lead:
+    time.sleep(1.0)  # A slow save must not be cut short.
+    torch.save(model.state_dict(), "final.pt")
+"""
+
+
+def test_code_after_the_loop_runs_when_script_catches_ctrl_c(place: Place) -> None:
+    run = start(place, CTRL_C, 2)
+    run.until("training 3", TIMEOUT)
+    run.signal(signal.SIGINT)
+    assert run.wait(TIMEOUT) == 130, run.shown
+    assert run.shown.count("caught-interrupt") == 2
+    assert (place.folder / "final.pt").exists()
+    assert "Traceback" not in run.shown
+
+
+FOLDS = """
+for fold in range(3):
+    with reknit.join() as ring:
+        ring.track(model=model, optimizer=optimizer)
+        for step in ring.steps(data, micro_batch=10, slots=4, seed=fold):
+            train(step)
+        if ring.lead:
+            print("FOLD", fold, flush=True)
+"""
+
+
+def test_second_join_fails_the_command_with_a_hint(place: Place) -> None:
+    run = start(place, FOLDS, 2)
+    assert run.wait(TIMEOUT) == 1, run.shown
+    assert re.findall(r"FOLD (\d)", run.shown) == ["0"]
+    assert "--job fold$fold" in run.shown
+
+
+FAILS_AFTER_TRAINING = """
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=10, slots=4, seed=0):
+        train(step)
+    raise ValueError("the final save failed")
+"""
+
+
+def test_command_fails_when_script_raises_after_its_last_step(place: Place) -> None:
+    run = start(place, FAILS_AFTER_TRAINING, 2)
+    assert run.wait(TIMEOUT) == 1, run.shown
+    assert "ValueError: the final save failed" in "\n".join(run.err[-15:])
+    assert place.json("status", "--job", "t")["state"] == "completed"
+    place.nothing_left()
+
+
+FAILS_IN_STEP_5 = """
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=3, seed=0):
+        if step.index == 5:
+            raise ValueError("bad step")
+        train(step)
+"""
+
+
+def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(place: Place) -> None:
+    run = start(place, FAILS_IN_STEP_5, 1)
+    assert run.wait(TIMEOUT) == 1, run.shown
+    assert [event["step"] for event in events(place, "t", "worker.failed")] == [5] * 4
+    assert run.shown.count("Traceback (most recent call last):") == 2  # When it first occurs, and in the summary.
+    assert not events(place, "t", "node.held")

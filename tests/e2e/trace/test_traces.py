@@ -1,0 +1,209 @@
+"""The traces that real jobs export to an OTLP collector."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import signal
+from collections.abc import Iterator
+from itertools import groupby
+
+import pytest
+
+from support.agents import until
+from support.launchers import WITHOUT_TORCH, Command, Place
+from support.runs.probes import GATED_RING, TIMEOUT, members
+from support.servers.collector import Collector, Span, collector, moved
+
+pytestmark = pytest.mark.timeout(400)
+
+SCRIPT = """
+import time
+import torch
+from torch.utils.data import TensorDataset
+import reknit
+
+torch.manual_seed(0)
+data = TensorDataset(torch.randn(240, 8), torch.randn(240, 1))
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=4, slots=6, epochs=100_000, seed=0):
+        for x, y in step:
+            time.sleep(0.01)  # Makes it likely that a kill interrupts a micro-batch.
+            step.backward(torch.nn.functional.mse_loss(model(x), y))
+        optimizer.step()
+"""
+
+
+@dataclasses.dataclass
+class TracedJob:
+    place: Place
+    collector: Collector
+    victim: str
+    death: list[Span]
+    join: list[Span]
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedJob]:
+    """Three workers train, one is killed and replaced, and the job is interrupted."""
+    place = Place(tmp_path_factory.mktemp("traced"))
+    script = str(place.script("train.py", SCRIPT))
+    with collector() as traces:
+        env = place.env | {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url, "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip"}
+        try:
+            run = place.start("run", "--ring", "--job", "t", "--nproc-per-node", "3", "--node", "n", script, env=env)
+            wait_for_trace(traces, run, "node.started", first_commits=3)
+            victim = kill_last_worker(place)
+            wait_for_trace(traces, run, "worker.died", first_commits=2)
+            wait_for_trace(traces, run, "worker.started", first_commits=3)
+            until(lambda: complete_steps(traces), "a traced step", TIMEOUT, every=0.2)
+            run.signal(signal.SIGINT)
+            assert run.wait(TIMEOUT) == 130, run.shown
+            yield TracedJob(place, traces, victim, trace_of(traces, "worker.died"), trace_of(traces, "worker.started"))
+        finally:
+            place.clean()
+
+
+def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: TracedJob) -> None:
+    (root,) = (s for s in job.death if not s.parent)
+    assert job.victim in root.error
+    (exited,) = (s for s in job.death if s.name == "agent.worker_exited")
+    assert "SIGKILL" in exited.error
+    assert exited.attributes["reknit.worker"] == job.victim
+    survivors = {"n-0", "n-1", "n-2"} - {job.victim}
+    for name in ("ring.link", "ring.roll_call", "ring.first_commit"):
+        assert {s.instance for s in job.death if s.name == name} == survivors, describe(job.death)
+    commit = next(s for s in job.death if s.name == "ring.first_commit")
+    recomputed = [s for s in job.death if s.name == "step.recompute"]
+    assert len({s.attributes["reknit.slot"] for s in recomputed}) == commit.attributes["reknit.computed_again"]
+    assert {s.attributes["reknit.step"] for s in recomputed} <= {commit.attributes["reknit.step"]}
+
+
+def test_join_is_one_trace_from_process_start_to_first_commit(job: TracedJob) -> None:
+    phases = ["worker.start", "worker.prepare", "worker.learn", "worker.catch_up", "ring.link", "ring.roll_call"]
+    assert [s.name for s in job.join if s.instance == job.victim] == [*phases, "ring.first_commit"], describe(job.join)
+    assert not [s for s in job.join if s.error], describe(job.join)
+
+
+def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: TracedJob) -> None:
+    assert not job.collector.refused
+    roots = []
+    for spans in incidents(job.collector):
+        assert len({s.span for s in spans}) == len(spans) > 1, describe(spans)
+        (root,) = (s for s in spans if not s.parent)
+        assert {s.parent for s in spans} == {"", root.span}, describe(spans)
+        assert min(spans, key=lambda s: s.start) is root, describe(spans)
+        roots.append(root.name)
+    # At the end, the first worker that leaves can cause another membership change.
+    expected = ["checkpoint.asked", "node.started", "worker.died", "worker.started"]
+    assert sorted(name for name in roots if name != "worker.left") == expected
+
+
+def test_step_trace_has_the_phases_of_all_workers(job: TracedJob) -> None:
+    for spans in complete_steps(job.collector):
+        (root,) = (s for s in spans if not s.parent)
+        assert {s.parent for s in spans} == {"", root.span}, describe(spans)
+        assert {s.attributes["reknit.slot"] for s in spans if s.name == "step.backward"} == set(range(6))
+        for instance in {s.instance for s in spans}:
+            phases = [s.name.removeprefix("step.") for s in spans if s.instance == instance and s.parent]
+            slots = ["data", "forward", "backward"] * phases.count("data")
+            assert phases == ["optimizer", "script", *slots, "reduce"], describe(spans)
+
+
+def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
+    spans = job.collector.spans
+    for span in spans:
+        assert {"host.id", "host.name", "host.ip", "ip", "service.version"} <= set(span.resource)
+        assert (span.resource["reknit.job"], span.resource["service.namespace"]) == ("t", "reknit")
+    assert {s.instance for s in spans} == {"n", "n-0", "n-1", "n-2", "membership", "shards", "monitor", "checkpoint"}
+    assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"n"}
+
+
+def test_debug_trace_shows_the_exported_incidents(job: TracedJob) -> None:
+    """By default the command omits steps and successful checkpoints."""
+    shown = job.place.json("debug", "trace", "--job", "t", "-n", "9")
+    roots = [s for s in job.collector.spans if not s.parent and s.name not in ("checkpoint.asked", "step")]
+    assert {(spans[0]["trace"], spans[0]["name"]) for spans in shown} == {(s.trace, s.name) for s in roots}
+
+
+def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(place: Place) -> None:
+    """Jaeger moves a span from another host into its parent's interval, which would distort the recovery."""
+    place.script("train.py", SCRIPT)
+    with collector() as traces:
+        runs = []
+        for node in "ab":
+            env = place.env | {
+                "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
+                "OTEL_RESOURCE_ATTRIBUTES": f"host.id=host-{node},ip=10.0.0.{ord(node)}",
+            }
+            size = ("--nnodes", "2", "--nproc-per-node", "2")
+            runs.append(place.start("run", "--ring", "--job", "t", *size, "--node", node, "train.py", env=env))
+        wait_for_trace(traces, runs[0], "node.started", first_commits=4)
+        kill_last_worker(place)
+        wait_for_trace(traces, runs[0], "worker.died", first_commits=3)
+        wait_for_trace(traces, runs[0], "worker.started", first_commits=4)
+        for run in runs:
+            run.signal(signal.SIGINT)
+        for run in runs:
+            run.wait(TIMEOUT)
+        assert {s.host for s in traces.spans} == {"host-a", "host-b"}
+        for spans in incidents(traces):
+            assert not moved(spans, lambda s: s.host), describe(spans)
+            assert not moved(spans, lambda s: s.old_host), describe(spans)
+
+
+def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(place: Place) -> None:
+    env = place.env | WITHOUT_TORCH | {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4317"}
+    place.open("gate")
+    run = place.call("run", "--ring", "--job", "t", str(place.script("s.py", GATED_RING)), env=env, within=TIMEOUT)
+    assert "Traceback" not in run.shown
+    assert sum("4317" in line and "4318" in line for line in run.err) == 1
+
+
+def kill_last_worker(place: Place) -> str:
+    *_, victim = members(place, "t").values()
+    os.kill(victim["pid"], signal.SIGKILL)
+    return victim["worker"]
+
+
+def trace_of(traces: Collector, root: str) -> list[Span]:
+    """Return the spans of the traces with this root, ordered by their start."""
+    spans = traces.spans
+    ids = {s.trace for s in spans if s.name == root}
+    return sorted((s for s in spans if s.trace in ids), key=lambda s: s.start)
+
+
+def wait_for_trace(traces: Collector, run: Command, root: str, *, first_commits: int) -> None:
+    try:
+        until(lambda: count(trace_of(traces, root), "ring.first_commit") >= first_commits, root, TIMEOUT, every=0.2)
+    except AssertionError as error:
+        raise AssertionError(f"{error}\n{describe(traces.spans)}\n{run.shown}") from None
+
+
+def by_trace(traces: Collector) -> list[list[Span]]:
+    return [list(group) for _, group in groupby(sorted(traces.spans, key=lambda s: s.trace), key=lambda s: s.trace)]
+
+
+def incidents(traces: Collector) -> list[list[Span]]:
+    """Return all traces except those of steps."""
+    return [spans for spans in by_trace(traces) if not count(spans, "step.reduce")]
+
+
+def complete_steps(traces: Collector) -> list[list[Span]]:
+    """Return the traces of the steps in which all three workers took part."""
+    return [spans for spans in by_trace(traces) if count(spans, "step") and count(spans, "step.reduce") == 3]
+
+
+def count(spans: list[Span], name: str) -> int:
+    return sum(s.name == name for s in spans)
+
+
+def describe(spans: list[Span]) -> str:
+    return "\n".join(
+        f"{s.trace[:6]} {s.start / 1e6:.3f} +{(s.end - s.start) / 1e6:.3f} {s.instance} {s.name} {s.error} "
+        f"{s.attributes}"
+        for s in sorted(spans, key=lambda s: (s.trace, s.start))
+    )

@@ -1,0 +1,110 @@
+"""The preflight check of the checkpoint directory."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from reknit.events import JobSubmitted
+from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
+from reknit.launcher.submission import saving_here
+from reknit.runtime.errors import UsageError
+
+
+def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None:
+    assert checkpoint_dir_fault(tmp_path / "a" / "b", "j") == ""
+    assert list((tmp_path / "a" / "b").iterdir()) == []
+    (tmp_path / "a" / "b" / "j").mkdir()
+    check_checkpoint_dir(tmp_path / "a" / "b", "j")
+    assert list((tmp_path / "a" / "b" / "j").iterdir()) == []
+
+
+def test_check_follows_symbolic_links(tmp_path: Path) -> None:
+    (tmp_path / "real").mkdir()
+    (tmp_path / "link").symlink_to("real")
+    assert checkpoint_dir_fault(tmp_path / "link" / "deeper", "j") == ""
+
+
+def test_check_names_the_path_that_is_not_a_directory(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    file.touch()
+    assert checkpoint_dir_fault(file, "j").startswith(f"{file} ")
+    assert checkpoint_dir_fault(file / "deeper", "j").startswith(f"{file} ")
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own" / "j").touch()
+    assert checkpoint_dir_fault(tmp_path / "own", "j").startswith(f"{tmp_path}/own/j ")
+    dangling = tmp_path / "dangling"
+    dangling.symlink_to(tmp_path / "nowhere")
+    for where in (dangling, dangling / "deeper"):
+        assert f"{tmp_path}/nowhere" in checkpoint_dir_fault(where, "j")
+    loop = tmp_path / "loop"
+    loop.symlink_to(loop)
+    assert "Too many levels of symbolic links" in checkpoint_dir_fault(loop, "j")
+
+
+def test_check_fails_when_directory_cannot_be_created() -> None:
+    assert "No such file or directory" in checkpoint_dir_fault(Path("/proc/x"), "j")
+
+
+def test_concurrent_checks_succeed(tmp_path: Path) -> None:
+    found: list[str] = []
+    threads = [
+        threading.Thread(target=lambda: found.append(checkpoint_dir_fault(tmp_path / "a" / "b", "j")))
+        for _ in range(16)
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+    assert found == [""] * 16
+
+
+# Mounts a read-only and a full file system in a private mount namespace.
+_OWN_MOUNTS = """
+import subprocess, sys
+from pathlib import Path
+from reknit.launcher.preflight import checkpoint_dir_fault
+root = Path(sys.argv[1])
+for name, options in (("locked", "size=1m,ro"), ("full", "size=16k")):
+    (root / name).mkdir()
+    argv = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", root / name]
+    mounted = subprocess.run(argv, capture_output=True, text=True)
+    if mounted.returncode:
+        print("SKIP", mounted.stderr.strip()); sys.exit()
+with open(root / "full" / "filler", "wb", buffering=0) as file:
+    try:
+        while True:
+            file.write(b"x" * 4096)
+    except OSError:
+        pass
+print(checkpoint_dir_fault(root / "locked", "j"))
+print(checkpoint_dir_fault(root / "locked" / "deeper", "j"))
+print(checkpoint_dir_fault(root / "full", "j"))
+"""
+
+
+def test_check_fails_when_file_system_is_read_only_or_full(tmp_path: Path) -> None:
+    user = ["--user", "--map-root-user"] if os.geteuid() != 0 else []
+    argv = ["unshare", *user, "--mount", "--propagation", "private", sys.executable, "-c", _OWN_MOUNTS, str(tmp_path)]
+    done = subprocess.run(argv, check=False, capture_output=True, text=True, timeout=60)
+    if "SKIP" in done.stdout or "unshare" in done.stderr:
+        pytest.skip(f"no mount namespace here: {done.stdout}{done.stderr}")
+    causes = ["Read-only file system", "Read-only file system", "No space left on device"]
+    for cause, line in zip(causes, done.stdout.splitlines(), strict=True):
+        assert cause in line, done.stdout + done.stderr
+
+
+def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path: Path) -> None:
+    spec = JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x")
+    assert "/proc/x" in saving_here(spec, "j")
+    for interval in ({"checkpoint_every_steps": 5}, {"checkpoint_every_seconds": 5.0}):
+        with pytest.raises(UsageError, match="/proc/x"):
+            saving_here(JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j")  # type: ignore[arg-type]
+    fine = JobSubmitted(run="r", script="t.py", checkpoint_dir=str(tmp_path), checkpoint_every_steps=5)
+    assert saving_here(fine, "j") == ""
+    assert saving_here(JobSubmitted(run="r", script="t.py"), "j") == ""
