@@ -19,9 +19,9 @@ from reknit.runtime import log, msgpack_codec, telemetry
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.service_runner.service import Service, run_process, run_service
 
-from . import disk
+from . import cleanup
 from .decide import Commit, Note, Sweep, decide
-from .view import View
+from .state import View
 
 NAME = "checkpoint"
 _log = log.get(NAME)
@@ -70,7 +70,7 @@ async def _commit(bus: Bus, job: str, action: Commit) -> None:
 async def _sweep(bus: Bus, job: str, action: Sweep) -> None:
     try:
         swept = await asyncio.to_thread(
-            disk.sweep,
+            cleanup.sweep,
             _folder(action.directory),
             job,
             action.run,

@@ -27,7 +27,7 @@ from reknit.events.subjects import STRIDE
 from reknit.runtime import msgpack_codec
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, TraceStart
 
-from .checkpoint_in_progress import (
+from .pending_checkpoint import (
     PATIENCE,
     PATIENCE_AFTER_END,
     PATIENCE_UPLOAD,
@@ -40,7 +40,7 @@ from .checkpoint_in_progress import (
     reassign,
 )
 from .schedule import due
-from .view import View, hear, see
+from .state import View, hear, see
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import dataclasses
 
 from reknit.checkpoint.policy import interval_for_overhead
 
-from .view import View
+from .state import View
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

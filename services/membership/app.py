@@ -22,7 +22,7 @@ from reknit.runtime.errors import ReknitError, UsageError
 from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import DIAL_TIMEOUT, DIALS, Dial, decide
-from .state.view import View
+from .state import View
 
 NAME = "membership"
 _UNREACHABLE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT})

@@ -37,21 +37,26 @@ from reknit.service_runner.reducer_types import (
     not_on_the_way,
 )
 
-from . import restart_mode
-from .detection.failure_batching import BURST, CHECK_WAIT, LONGEST_BURST, SETTLE, UNSTABLE_WAIT, relink_wait, removable
-from .detection.failure_detector import Verdict, judge
-from .detection.signs_of_life import disconnected, hear, is_cut_off, is_silent, node_is_gone, notice, report_in, told_of
-from .log_fold.log_fold import read
-from .state import trace_of_change
-from .state.damping import Kept
-from .state.view import Check, LocalObservations, LogState, Node, View, Worker, WorkerIncarnation
-from .world import preventive_actions
-from .world.candidates import JOIN_PATIENCE, JOIN_WINDOW, joiners, kept_out, outside
-from .world.dataset_or_script_mismatch import strangers
-from .world.host_list_check import unlisted
-from .world.next_world import finished, propose, propose_targets
-from .world.quorum_and_size import enough
-from .world.run_outcome import outcome
+from . import remediation, restart_mode, tracing
+from .admission import JOIN_PATIENCE, JOIN_WINDOW, enough, joiners, kept_out, outside, unlisted
+from .compatibility import mismatched_workers
+from .event_handlers import apply_event
+from .failure_detector import (
+    BURST,
+    CHECK_WAIT,
+    LONGEST_BURST,
+    SETTLE,
+    UNSTABLE_WAIT,
+    Verdict,
+    judge,
+    relink_wait,
+    removable,
+)
+from .observations import disconnected, hear, is_cut_off, is_silent, node_is_gone, notice, report_in, told_of
+from .quarantine import Quarantine
+from .reconfiguration import finished, propose, propose_targets
+from .run_outcome import outcome
+from .state import Check, LocalObservations, LogState, Node, View, Worker, WorkerIncarnation
 
 DRAIN = 0.001  # seconds from an event to the decision: what was caused by the same fault comes within it
 WORTH = 1.0
@@ -122,11 +127,11 @@ def _apply_heartbeats(view: View) -> View:
 
 
 def _absorb(view: View, event: Event, told: ReducerInput) -> Decision[View]:
-    record = restart_mode.apply(read(view.record, event, told.seq, told.at), event)
+    record = restart_mode.apply(apply_event(view.record, event, told.seq, told.at), event)
     if record is view.record:
         return Decision(view)
     sight = notice(record, view.sight, event, told.now)
-    sight = trace_of_change.note(record, sight, event, told.trace, told.wall)
+    sight = tracing.note(record, sight, event, told.trace, told.wall)
     if record.run != view.record.run:
         sight = LocalObservations(heard=sight.heard)
     return Decision(dataclasses.replace(view, record=record, sight=sight), wake=DRAIN)
@@ -194,7 +199,7 @@ def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
     verdict = judge(record, view.sight, now)
     view = dataclasses.replace(view, sight=_clocks(record, view.sight, verdict, now))
     outs = [_refusal(view, life, why) for life, why in record.refusals.items() if life not in record.refused]
-    strange = strangers(record, view.sight, now)
+    strange = mismatched_workers(record, view.sight, now)
     outs += [_refusal(view, life, why) for life, why in strange.items()]
     outs += [_inexact(view, life, why) for life, why in record.inexact.items() if life not in record.inexact_told]
     outs += [_out_of_reach(view, worker) for worker in _lost_outside(record, view.sight, now)]
@@ -208,7 +213,7 @@ def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
     elif not strange and (world := propose(view, verdict, now)) is not None:  # without them, once they are told
         reason = world.reason
         outs.append(_world_out(view, world, verdict=verdict))
-    elif (asked := preventive_actions.due(record, now + view.sight.ahead)) is not None and not verdict.gone:
+    elif (asked := remediation.due(record, now + view.sight.ahead)) is not None and not verdict.gone:
         reason = f"{asked.alert}: {asked.reason}"
         newest = record.scale_seq if isinstance(asked, JobScaled) else record.drain_seq
         outs.append(Publication(asked, id=f"foreseen/{view.job}/{asked.alert}", expect_last=newest))
@@ -223,7 +228,7 @@ def _conclude_ring_mode(view: View, now: float) -> Decision[View]:
 def _world_out(view: View, world: WorldChanged, *, verdict: Verdict | None) -> Publication:
     trace, opens = "", None
     if verdict is not None:  # else it ends a run, and tells nothing that was not told
-        trace, opens = trace_of_change.of_world(view.record, view.sight, world, frozenset(verdict.dead))
+        trace, opens = tracing.of_world(view.record, view.sight, world, frozenset(verdict.dead))
     return Publication(
         world,
         id=f"world/{view.job}/{world.generation}/{view.proposer}",
@@ -313,11 +318,11 @@ def _unlisted(view: View, node: Node) -> Publication:
     return Publication(asked, id=f"unlisted/{view.job}/{node.node}/{node.seq}")
 
 
-def _is_news(record: LogState, node: str, why: Kept) -> bool:
+def _is_news(record: LogState, node: str, why: Quarantine) -> bool:
     return record.kept_told.get((node, why.kind)) != why.until
 
 
-def _held(view: View, node: str, why: Kept) -> Publication:
+def _held(view: View, node: str, why: Quarantine) -> Publication:
     event = NodeHeld(
         node=node,
         run=view.record.run,

@@ -37,15 +37,12 @@ from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import counted
 from reknit.status.exit_status import in_words
 
-from .detection.evidence_kinds import observe
-from .detection.failure_detector import reach
-from .detection.signs_of_life import is_cut_off, node_is_gone
-from .ring.topology import natural
-from .state import damping
-from .state.attempts import Attempt, Attempts
-from .state.record_updates import put
-from .state.view import LocalObservations, LogState, View
-from .world.candidates import kept_out
+from . import quarantine
+from .admission import kept_out
+from .failure_detector import observe, reach
+from .observations import is_cut_off, node_is_gone
+from .state import Attempt, Attempts, LocalObservations, LogState, View, put
+from .topology import natural
 
 NODE_TIMEOUT = 10.0
 """Seconds without heartbeats after which a node is lost, although the other ranks have not failed."""
@@ -162,11 +159,13 @@ def _failure_published(record: LogState, failure: WorkerFailed) -> LogState:
         fatal = f"the limit of {counted(spec.max_restarts, 'restart')} was reached (--max-restarts)"
     elif repeated and node == attempts.last_node and can_exclude_node:
         # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
-        dampers = damping.quarantine(dampers, node, record.clock, f"the same failure occurred twice: {failure.error}")
+        dampers = quarantine.quarantine(
+            dampers, node, record.clock, f"the same failure occurred twice: {failure.error}"
+        )
     elif repeated and spec.stop_on_repeat:
         fatal = "the same failure occurred twice in a row (set --max-restarts to keep restarting)"
     elif failure.signature:
-        dampers = damping.failed(dampers, node, record.clock, failure.error, alone=not can_exclude_node)
+        dampers = quarantine.failed(dampers, node, record.clock, failure.error, alone=not can_exclude_node)
     attempts = dataclasses.replace(
         attempts,
         latest=dataclasses.replace(attempt, failure=failure),
@@ -244,7 +243,7 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     subject = f"rank {failed_rank} on {exit_.node}"
     if exit_.error is None:
         how = in_words(exit_.code, out_of_memory=exit_.out_of_memory)
-        external = damping.is_external(exit_)
+        external = quarantine.is_external(exit_)
         text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
         return _failure(attempt, failed_rank, text, exit_.stderr_tail, signature="" if external else how)
     text = f"{subject} failed: {exit_.error.summary}"

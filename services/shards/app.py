@@ -5,7 +5,7 @@ from __future__ import annotations
 from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import decide
-from .view import View
+from .state import View
 
 
 def main() -> None:

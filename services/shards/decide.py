@@ -1,4 +1,4 @@
-"""The reducer: one input and what is known so far give what is known now and what shall be published.
+"""The shards service's reducer, which assigns slots to workers and grants leases.
 
 Nothing is remembered of a publication but that it was asked for: the plan that counts is the one that comes back from
 the log. So a service that was killed between deciding and publishing decides again at its next input, and of two
@@ -12,16 +12,25 @@ from collections.abc import Mapping, Sequence
 
 import xxhash
 
-from reknit.events import Event, LeaseGranted, NodeHeartbeat, Range, ShardsPlanned, WorkerHeartbeat
+from reknit.events import (
+    Event,
+    LeaseGranted,
+    Member,
+    NodeHeartbeat,
+    Range,
+    ShardsPlanned,
+    WorkerHeartbeat,
+    WorldChanged,
+)
 from reknit.leases import state
 from reknit.runtime.formatting import counted
 from reknit.sampling.micro_batch_assignment import split
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_on_the_way
 
-from . import node_speeds, pace
-from .eligibility import Eligible, eligible_in
-from .lease_shards import share_out
-from .view import View, hear, see
+from . import speed
+from .leases import share_out
+from .speed import by_speed, describe, expected_seconds, gain_of, relative_speeds
+from .state import Key, View, hear, key_of, see
 
 
 def decide(view: View, told: ReducerInput) -> Decision[View]:
@@ -52,7 +61,7 @@ def _wanted(view: View, tick: float | None) -> tuple[ShardsPlanned | None, View]
     world, course = view.world, view.course
     if world is None or world.status != "running" or course is None or not world.members:
         return None, view
-    chosen = eligible_in(world, view.current, view.leaving, view.least)
+    chosen = _eligible_in(world, view.current, view.leaving, view.least)
     present = view.plan if view.plan is not None and view.plan.generation == world.generation else None
     if present is None:
         ranges = _split(view, course.slots, chosen.workers)
@@ -61,7 +70,7 @@ def _wanted(view: View, tick: float | None) -> tuple[ShardsPlanned | None, View]
     if chosen.workers != planned and not chosen.forced:
         ranges = _split(view, course.slots, chosen.workers)
         return _plan(view, present.version + 1, ranges, _difference(planned, chosen.workers), chosen), view
-    if tick is None or tick - view.pace.checked_at < pace.CHECK_SECONDS:
+    if tick is None or tick - view.pace.checked_at < speed.CHECK_SECONDS:
         return None, view
     return _faster(view, present, chosen, tick)
 
@@ -72,14 +81,14 @@ def _faster(view: View, present: ShardsPlanned, chosen: Eligible, now: float) ->
     if not {r.worker for r in present.ranges if r.end > r.first} <= view.seconds.keys():
         return None, dataclasses.replace(view, pace=view.pace.check(0.0, now))
     members = view.world.members
-    expected = node_speeds.expected(view.speeds, members, view.seconds)
+    expected = expected_seconds(view.speeds, members, view.seconds)
     seconds = {r.worker: expected[r.worker] for r in present.ranges}
-    better = pace.by_speed(present.slots, seconds)
-    speed = view.pace.check(pace.gain_of(present.ranges, better, seconds), now)
+    better = by_speed(present.slots, seconds)
+    speed = view.pace.check(gain_of(present.ranges, better, seconds), now)
     if speed.promising < speed.patience:
         return None, dataclasses.replace(view, pace=speed)
-    reason = pace.describe(present.ranges, better, seconds)
-    speeds = node_speeds.beside(view.speeds, members, view.seconds)
+    reason = describe(present.ranges, better, seconds)
+    speeds = relative_speeds(view.speeds, members, view.seconds)
     view = dataclasses.replace(view, pace=speed.changed())
     return _plan(view, present.version + 1, better, reason, chosen, speeds=speeds), view
 
@@ -89,10 +98,10 @@ def _split(view: View, slots: int, workers: Sequence[str]) -> tuple[Range, ...]:
     even = split(slots, workers)
     if not view.speeds or view.world is None:
         return even
-    expected = node_speeds.expected(view.speeds, view.world.members, {})
+    expected = speed.expected_seconds(view.speeds, view.world.members, {})
     seconds = {worker: expected[worker] for worker in workers}
-    better = pace.by_speed(slots, seconds)
-    return better if pace.gain_of(even, better, seconds) > pace.LEAST_GAIN else even
+    better = speed.by_speed(slots, seconds)
+    return better if speed.gain_of(even, better, seconds) > speed.LEAST_GAIN else even
 
 
 def _plan(
@@ -144,3 +153,52 @@ def _out(view: View, plan: ShardsPlanned) -> Publication:
 def _reason(plan: ShardsPlanned) -> str:
     ranges = ", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in plan.ranges if r.end > r.first)
     return f"plan {plan.generation}.{plan.version}: {ranges} ({plan.reason})"
+
+
+# ----------------------------------------------------------------------------------------------------- Eligible workers
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Eligible:
+    """The outcome."""
+
+    workers: tuple[str, ...]  # who may hold slots, in ring order; empty only for a world without members
+    forced: bool = False  # True if nobody qualified and the best there is was taken
+    notes: tuple[str, ...] = ()  # why others have no slots, in words
+
+
+def _eligible_in(world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], least: int = 1) -> Eligible:
+    """Choose the members that may hold slots: active, current, not leaving.
+
+    Where fewer than `least` nodes stay, those that leave keep their slots: they go on until a checkpoint is on disk,
+    and who has no slots has no say in the ring about that.
+
+    A plan is never empty: if nobody qualifies, spares that hold state are taken, then those that leave (they compute
+    until they are out), then learners.
+    """
+
+    def going(member: Member) -> bool:
+        return key_of(member) in leaving or member.worker in world.leaving
+
+    holders = [m for m in world.members if key_of(m) in current]
+    staying = [m for m in holders if not going(m)]
+    if staying and len({m.node for m in staying}) < least:
+        staying = holders
+    active = [m for m in staying if m.role == "active"]
+    choice = next((group for group in (active, staying, holders, list(world.members)) if group), [])
+    workers = tuple(m.worker for m in choice)
+    chosen = frozenset(workers)
+    left_out = [m for m in world.members if m.worker not in chosen]
+    gone = frozenset(key_of(m) for m in left_out if going(m))
+    return Eligible(workers, forced=not active, notes=_notes(left_out, current, gone))
+
+
+def _notes(left_out: Sequence[Member], current: frozenset[Key], going: frozenset[Key]) -> tuple[str, ...]:
+    reasons = {
+        "learning": [m.worker for m in left_out if key_of(m) not in current],
+        "leaving": [m.worker for m in left_out if key_of(m) in going & current],
+        "spare": [m.worker for m in left_out if m.role == "spare" and key_of(m) in current - going],
+    }
+    return tuple(
+        f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in reasons.items() if names
+    )

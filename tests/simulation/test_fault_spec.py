@@ -8,7 +8,7 @@ import pytest
 
 from reknit.events import NodeHeld
 from reknit.gossip.config import TRAIN, Preset
-from reknit.services.membership.detection.failure_batching import LONGEST_BURST
+from reknit.services.membership.failure_detector import LONGEST_BURST
 from support.simulation.cluster import Cluster
 from support.simulation.fault_spec import parse
 from support.simulation.invariants import Invariants

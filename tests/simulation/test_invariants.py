@@ -14,7 +14,7 @@ from reknit.gossip.members import State, said
 from reknit.launcher.embedded_broker import MAX_PAYLOAD
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import decide
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 from support.simulation import invariants as invariants_of
 from support.simulation.cluster import Cluster
 from support.simulation.invariants import Invariants

@@ -112,7 +112,7 @@ def test_any_order_of_signals_deaths_and_newcomers() -> None:
 
 
 def forgets_the_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reknit.services.checkpoint.view.without", lambda flight, _gone, _members: flight)
+    monkeypatch.setattr("reknit.services.checkpoint.state.without", lambda flight, _gone, _members: flight)
 
 
 def waits_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from reknit.checkpoint.manifest import MANIFEST, assign, file_numbers, is_checkp
 from reknit.checkpoint.restore import newest_state
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointWritten
-from reknit.services.checkpoint import disk
+from reknit.services.checkpoint import cleanup
 from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
@@ -44,7 +44,7 @@ def write_for_ever(root: Path, step: int, pipe: int) -> None:
             writer.close(60)
         commit(root, manifest_of(root, said))
         os.write(pipe, step.to_bytes(4, "big"))
-        disk.sweep(root, JOB, RUN, keep=KEEP)
+        cleanup.sweep(root, JOB, RUN, keep=KEEP)
         step += 1
 
 
@@ -84,7 +84,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
         if path.is_file() and path.name != MANIFEST and (path.suffix == ".tmp" or not (path.parent / MANIFEST).exists())
     ]
     ids = [f"{RUN}-{step}" for step in range(max(1, first - KEEP - 2), found + 1)]
-    disk.sweep(root, JOB, RUN, keep=KEEP, given_up=[f"{RUN}-{found + 1}"], kept=ids)
+    cleanup.sweep(root, JOB, RUN, keep=KEEP, given_up=[f"{RUN}-{found + 1}"], kept=ids)
     for path in (root / JOB).iterdir():
         assert (path / MANIFEST).exists(), f"{path} is left over"
         for file in path.iterdir():

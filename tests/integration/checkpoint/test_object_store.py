@@ -27,7 +27,7 @@ from reknit.checkpoint.object_store import ObjectPath, folder_at
 from reknit.checkpoint.storage import REMEMBERED, claim
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
-from reknit.services.checkpoint import disk
+from reknit.services.checkpoint import cleanup
 from reknit.worker.state.chunk_writer import Writer
 from support.checkpoints import JOB, RUN, manifest_of, save, snapshot, write_files
 
@@ -227,7 +227,7 @@ def draft(step: int) -> Manifest:
 
 def test_committed_once_in_one_order_and_let_go_in_the_same(server: ObjectServer) -> None:
     root = folder_at(ADDRESS)
-    assert disk.sweep(root, JOB, RUN, keep=2) == disk.Swept()
+    assert cleanup.sweep(root, JOB, RUN, keep=2) == cleanup.Swept()
     drafts = [draft(step) for step in (10, 20, 30)]
     committed = [commit(root, one) for one in drafts]
     assert [manifest.number for manifest in committed] == [1, 2, 3]
@@ -236,7 +236,7 @@ def test_committed_once_in_one_order_and_let_go_in_the_same(server: ObjectServer
     list_manifests(root, JOB)
     assert commit(root, draft(40)).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
-    swept = disk.sweep(root, JOB, RUN, keep=2, kept=ids)
+    swept = cleanup.sweep(root, JOB, RUN, keep=2, kept=ids)
     assert [checkpoint for checkpoint, _ in swept.deleted] == ids[:2], "the newest is there, listed or not"
     server.list_late(False)
     assert [item.manifest and item.manifest.step for item in list_manifests(root, JOB)] == [40, 30]

@@ -14,7 +14,7 @@ from reknit.checkpoint.manifest import assign, file_numbers
 from reknit.checkpoint.restore import newest_state
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointWritten
-from reknit.services.checkpoint import disk
+from reknit.services.checkpoint import cleanup
 from reknit.worker.state import parallel_files
 from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.serialization import load
@@ -46,12 +46,12 @@ def save(root: Path, recorder: Recorder, step: int) -> None:
         with contextlib.suppress(Killed):
             commit(root, draft)
             recorder.promise(step)
-            disk.sweep(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
+            cleanup.sweep(root, JOB, RUN, keep=1, kept=[*before, checkpoint])
             return
         recorder.restart()
         # the service is there again: it tidies up first, and may have given up what it had all but done
         given_up = [checkpoint] if step % 2 else []
-        for manifest in disk.sweep(root, JOB, RUN, keep=1, given_up=given_up, kept=before).found:
+        for manifest in cleanup.sweep(root, JOB, RUN, keep=1, given_up=given_up, kept=before).found:
             recorder.promise(manifest.step)
         if given_up:
             return
@@ -78,7 +78,7 @@ def look(seen: set[object], promised: int, tree: Tree, folder: Path) -> None:
     there = found(folder)
     assert there >= promised, f"step {promised} was told, {there} is found in {sorted(tree)}"
     kept = [f"{RUN}-{step}" for step in range(1, there + 1)]
-    disk.sweep(folder, JOB, RUN, keep=1, given_up=[f"{RUN}-{there + 1}"], kept=kept)
+    cleanup.sweep(folder, JOB, RUN, keep=1, given_up=[f"{RUN}-{there + 1}"], kept=kept)
     assert found(folder) == there
 
 

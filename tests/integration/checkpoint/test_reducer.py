@@ -18,13 +18,13 @@ from reknit.events import (
     JobSubmitted,
     WorkerDying,
 )
-from reknit.services.checkpoint.checkpoint_in_progress import (
+from reknit.services.checkpoint.decide import Note, Sweep
+from reknit.services.checkpoint.pending_checkpoint import (
     PATIENCE,
     PATIENCE_AFTER_END,
     PendingCheckpoint,
     missing_in_words,
 )
-from reknit.services.checkpoint.decide import Note, Sweep
 from support.services.checkpoint_service import TERMS, service, steps, written
 from support.services.history import member, world
 

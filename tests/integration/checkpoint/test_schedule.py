@@ -20,7 +20,7 @@ from reknit.events import (
     WorkerLeaving,
 )
 from reknit.services.checkpoint.decide import decide
-from reknit.services.checkpoint.view import View
+from reknit.services.checkpoint.state import View
 from support.services.checkpoint_service import service, steps, written
 from support.services.history import member, world
 

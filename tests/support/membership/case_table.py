@@ -36,7 +36,7 @@ ROWS = (
         "a node is killed and started again at once, again and again, with any pause between",
         "the others never notice more than world changes; the fourth time it is held down, and comes in by itself",
         (
-            "unit/membership/world/test_damping.py::test_a_flapping_node_is_held_and_comes_in_by_itself_in_the_end",
+            "unit/membership/world/test_quarantine.py::test_a_flapping_node_is_held_and_comes_in_by_itself_in_the_end",
             "unit/membership/world/test_joining.py::test_flapping_a_node_never_disturbs_the_others",
             "integration/membership/test_standby.py::test_a_node_that_flaps_is_held_down_and_both_services_say_it_once",
         ),
@@ -54,8 +54,8 @@ ROWS = (
         "the workers of one node fail again and again, those of others do not",
         "its new workers are kept out for a while, longer each time; who is in stays in",
         (
-            "unit/membership/world/test_damping.py::test_three_failures_put_a_node_in_quarantine_and_it_heals_by_itself",
-            "unit/membership/world/test_damping.py::test_who_is_in_stays_in",
+            "unit/membership/world/test_quarantine.py::test_three_failures_put_a_node_in_quarantine_and_it_heals_by_itself",
+            "unit/membership/world/test_quarantine.py::test_who_is_in_stays_in",
         ),
     ),
     Row(
@@ -144,8 +144,8 @@ ROWS = (
             "e2e/faults/test_hosts.py::test_a_path_that_loses_everything_is_routed_round",
             "e2e/faults/test_hosts.py::test_of_two_halves_that_both_reach_the_log_one_goes_on",
             "e2e/faults/test_hosts.py::test_who_reaches_one_of_the_others_only_is_out_and_held_down",
-            "unit/membership/ring/test_split.py::test_two_halves_of_four_the_one_with_the_oldest_goes_on_and_the_others_are_put_out",
-            "unit/membership/ring/test_split.py::test_nobody_is_put_out_if_the_others_could_not_go_on",
+            "unit/membership/ring/test_network_partition.py::test_two_halves_of_four_the_one_with_the_oldest_goes_on_and_the_others_are_put_out",
+            "unit/membership/ring/test_network_partition.py::test_nobody_is_put_out_if_the_others_could_not_go_on",
         ),
     ),
     Row(
@@ -162,7 +162,7 @@ ROWS = (
         "processes all clocks but the broker's are set)",
         (
             "unit/membership/test_cases.py::test_no_clock_of_a_speaker_counts",
-            "unit/membership/world/test_damping.py::test_a_broker_whose_clock_is_set_back_holds_nobody_for_longer_than_the_longest",
+            "unit/membership/world/test_quarantine.py::test_a_broker_whose_clock_is_set_back_holds_nobody_for_longer_than_the_longest",
             "unit/membership/world/test_joining.py::test_a_dead_id_may_come_back_at_once_and_elsewhere_even_with_a_clock_set_back",
             "e2e/cli/elasticity/test_membership.py::test_job_tolerates_frozen_and_jumping_wall_clocks",
         ),

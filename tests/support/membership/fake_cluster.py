@@ -24,7 +24,7 @@ from reknit.events import (
 from reknit.service_runner.reducer_types import TraceStart
 from reknit.service_runner.service import Disconnected, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import Dial, decide
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 from support.membership.fake_processes import TERMS, Body, Townsfolk
 from support.simulation.clock import Clock
 

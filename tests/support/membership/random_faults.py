@@ -9,8 +9,8 @@ import dataclasses
 from collections.abc import Callable
 
 from reknit.events import Event, JobFinished, StepsCommitted, WorkerStuck, WorldChanged
-from reknit.services.membership.state.view import View
-from reknit.services.shards import view as shards
+from reknit.services.membership.state import View
+from reknit.services.shards import state as shards
 from support.membership.fake_cluster import House, Town
 
 NODES = "abcd"

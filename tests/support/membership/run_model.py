@@ -29,7 +29,7 @@ from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.runtime.errors import UsageError
 from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.checkpoint.decide import Commit, decide
-from reknit.services.checkpoint.view import View as Saving
+from reknit.services.checkpoint.state import View as Saving
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process

@@ -17,7 +17,7 @@ from reknit.events import (
 )
 from reknit.runtime import msgpack_codec
 from reknit.services.checkpoint.decide import Commit, decide
-from reknit.services.checkpoint.view import View
+from reknit.services.checkpoint.state import View
 from support.services.history import member, registered, world
 from support.services.reducer_harness import Desk
 

@@ -10,7 +10,7 @@ import pytest
 
 from reknit.service_runner.reducer_types import ReducerInput
 from reknit.services.membership.decide import decide
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 from support.membership.case_table import ROWS, Row, docs
 from support.membership.fake_cluster import JOB, House, Town
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import AgentJoined, DrainAsked
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 from reknit.worker.agent.decision.broker_outage import EventCache, missing_events, remember
 from support.membership.fake_cluster import JOB, House, Town
 

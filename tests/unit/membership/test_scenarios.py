@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import Event, JobFinished, TargetsSet, WorkerRefused, WorkerStuck, WorldChanged
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 from support.membership.fake_cluster import House, Town
 
 FOLDER = Path(__file__).parent / "scenarios"

@@ -29,7 +29,7 @@ from reknit.events import (
 from reknit.run.hangs import find_hang
 from reknit.services.membership.decide import decide
 from reknit.services.membership.restart_mode import RETURN_TIMEOUT
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 from support.services.reducer_harness import Desk
 
 VALUE_ERROR = RankError(summary="ValueError: bad batch", traceback="Traceback", origin="ValueError at train.py:7")

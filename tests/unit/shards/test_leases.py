@@ -31,7 +31,7 @@ from reknit.events import (
 from reknit.leases import ranges
 from reknit.leases.state import Lease, results_of
 from reknit.services.shards.decide import decide
-from reknit.services.shards.view import View
+from reknit.services.shards.state import View
 from support.services.reducer_harness import Desk
 
 

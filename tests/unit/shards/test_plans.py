@@ -21,7 +21,7 @@ from reknit.events import (
 )
 from reknit.sampling.micro_batch_assignment import covers
 from reknit.services.shards.decide import decide
-from reknit.services.shards.view import View
+from reknit.services.shards.state import View
 from support.services.history import member, random_history, registered, world
 from support.services.reducer_harness import Desk
 

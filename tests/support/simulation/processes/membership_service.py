@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeAlias
 from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
 from reknit.service_runner.reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import DIAL_TIMEOUT, DIALS, Dial, decide
-from reknit.services.membership.state.view import View
+from reknit.services.membership.state import View
 
 from .broker import Broker
 from .broker_connection import Link, Post

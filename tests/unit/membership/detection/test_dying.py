@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerDying, WorkerExited
-from reknit.services.membership.detection.failure_batching import BURST, BURST_EACH, LONGEST_BURST
+from reknit.services.membership.failure_detector import BURST, BURST_EACH, LONGEST_BURST
 from support.membership.fake_cluster import Town
 
 SOON = 0.06

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import Evidence
-from reknit.services.membership.detection.evidence_kinds import KINDS, is_proof, observe
+from reknit.services.membership.failure_detector import KINDS, is_proof, observe
 
 ONE_KIND = [s for s, k in KINDS.items() if not k.certain]
 CERTAIN = [s for s, k in KINDS.items() if k.certain]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from reknit.events import NodeHeartbeat
 from reknit.service_runner.service import ReducerInput, Tick
 from reknit.services.membership.decide import HEARTBEAT_BATCH, decide
-from reknit.services.membership.state.view import View, node_key
+from reknit.services.membership.state import View, node_key
 
 
 def test_observations_are_copied_once_per_batch() -> None:

@@ -9,9 +9,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from reknit.events import Member
-from reknit.services.membership.ring.ring_order import first_order, natural, neighbours, next_order, route_round
-from reknit.services.membership.ring.topology import LEVELS, Topology, rounded
-from reknit.services.membership.state.view import Node, Worker
+from reknit.services.membership.ring_order import first_order, natural, neighbours, next_order, route_round
+from reknit.services.membership.state import Node, Worker
+from reknit.services.membership.topology import LEVELS, Topology, rounded
 
 
 def worker(name: str, node: str = "") -> Worker:

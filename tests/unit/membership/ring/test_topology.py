@@ -5,9 +5,9 @@ from __future__ import annotations
 import itertools
 
 from reknit.events import AgentJoined, NodeHeartbeat
-from reknit.services.membership.detection.signs_of_life import hear
-from reknit.services.membership.ring.topology import Topology
-from reknit.services.membership.state.view import LocalObservations, LogState
+from reknit.services.membership.observations import hear
+from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.topology import Topology
 from support.membership.fake_cluster import Town
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import AgentJoined, AgentLeft, DrainAsked, HostsListed, ListedHost
-from reknit.services.membership.world.host_list_check import spread
+from reknit.services.membership.admission import spread
 from support.membership.fake_cluster import Town
 
 

@@ -1,1 +1,0 @@
-"""The log, folded into the state: what each event changes. Pure."""

@@ -1,1 +1,0 @@
-"""What membership knows of a job, folded from its log. Pure."""

@@ -1,1 +1,0 @@
-"""The next world: who comes in, whether a ring may begin, and why. Pure."""
