@@ -24,21 +24,17 @@ from reknit.service_runner.service import Runner, Service, run_process, run_serv
 from reknit.status.json_report import report
 from reknit.status.status import Status
 
+from .dashboard.auth import token_from
+from .dashboard.routes import Jobs, worker_output
+from .dashboard.server import application, serving
 from .decide import decide
-from .http_endpoints import application
-from .http_server import serving
-from .metrics.other_processes import OtherProcesses
-from .metrics.scrape import Figures
-from .notifications import silencing
-from .notifications.notice import Notice
-from .notifications.notifier import Notifier
-from .notifications.recipients import recipients
-from .page_server.access_token import token_from
-from .page_server.output import worker_output
-from .page_server.routes import Jobs
+from .exporter import MetricsCollector, ProcessStatsPoller
+from .notifications import notification
+from .notifications.delivery import Notifier, recipients
+from .notifications.notification import Notification
 from .providers.provider import Wanted
 from .providers.provision import Provision
-from .view import View
+from .state import View
 
 _log = log.get("monitor")
 
@@ -58,19 +54,19 @@ async def _run() -> None:
         if isinstance(action, Wanted):
             provision.begin(bus, action)
         else:
-            assert isinstance(action, Notice)
+            assert isinstance(action, Notification)
             notifier.tell(action)
 
     @contextlib.asynccontextmanager
     async def beside(bus: Bus, runner: Runner[View]) -> AsyncIterator[None]:
         await bus.serve("monitor", "status", _status_answer(runner))
 
-        def raised() -> Iterator[Notice]:
+        def raised() -> Iterator[Notification]:
             for status in statuses(runner).values():
-                yield from silencing.raised(status, time.monotonic() + bus.ahead)
+                yield from notification.active_notifications(status, time.monotonic() + bus.ahead)
 
-        others = OtherProcesses()
-        figures = Figures(lambda: runner.states, time.monotonic, others, notifier.senders)
+        others = ProcessStatsPoller()
+        figures = MetricsCollector(lambda: runner.states, time.monotonic, others, notifier.senders)
         async with notifier.sending(raised), provision.tasks, Tasks() as tasks, _page(bus, runner, figures, settings):
             tasks.start(others.ask_on(bus))
             yield
@@ -120,7 +116,7 @@ def _token(file: str) -> str:
 
 
 def _page(
-    bus: Bus, runner: Runner[View], figures: Figures, settings: MonitorSettings
+    bus: Bus, runner: Runner[View], figures: MetricsCollector, settings: MonitorSettings
 ) -> AbstractAsyncContextManager[None]:
     """Serve the page, the metrics and the probes while inside."""
     jobs = Jobs(

@@ -8,18 +8,16 @@ from reknit.events import Alert, Event, Pulse
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.status.alerts import silenced_until
 
-from .alerts.finding import Finding
-from .alerts.lifecycle import weigh
-from .foresight import RULES as FORESIGHT
-from .notifications import silencing
-from .notifications.notice import Notice
+from . import autoscaler
+from .alerting import Finding, weigh
+from .notifications import notification
+from .notifications.notification import Notification
 from .rules import RULES
 from .rules.stragglers import slowness
-from .scaling import advice
-from .view import View, up_to_date, with_event, with_pulse
+from .state import View, up_to_date, with_event, with_pulse
 
 CLOCK_MOVED = 0.05  # seconds by which the broker's clock must differ from what we know of it until that is corrected
-ALL_RULES = (*RULES, *FORESIGHT, *advice.RULES)
+ALL_RULES = (*RULES, *autoscaler.RULES)
 LOOK_EVERY = 0.5
 MANY = 64  # workers from which on events that come together are looked at together: a large world begins with thousands
 BURST = 0.1  # seconds that one of them waits then
@@ -45,7 +43,7 @@ def decide(view: View, told: ReducerInput) -> Decision[View]:
     view, notices = _notices(before, view, told)
     if not told.live:
         return Decision(view)
-    do = (*notices, *advice.asked_of_us(view, event))
+    do = (*notices, *autoscaler.asked_of_us(view, event))
     if isinstance(event, Event) and len(view.status.workers) >= MANY and now - view.looked < BURST:
         return Decision(dataclasses.replace(view, due=True), do=do, wake=BURST)
     view, out = _look(view, now)
@@ -67,13 +65,13 @@ def _silence_ends(view: View, at: float) -> float | None:
     return max(min(silenced_until(view.status, *key) for key in view.muted) - at, AFTER_THE_END)
 
 
-def _notices(before: View, view: View, told: ReducerInput) -> tuple[View, tuple[Notice, ...]]:
+def _notices(before: View, view: View, told: ReducerInput) -> tuple[View, tuple[Notification, ...]]:
     """What people are to be told after an input: an alert that is on the log, and those whose silence is over."""
-    muted, notices = silencing.ended(view.muted, view.status, told.at)
+    muted, notices = notification.expire_silences(view.muted, view.status, told.at)
     if isinstance(alert := told.event, Alert):
         since = before.status.raised_at.get((alert.alert, alert.subject), told.wall)
-        notice = Notice(alert, told.id, told.job, since if alert.state == "cleared" else told.wall, told.wall)
-        muted, notice = silencing.with_notice(muted, view.status, notice, told.at)
+        notice = Notification(alert, told.id, told.job, since if alert.state == "cleared" else told.wall, told.wall)
+        muted, notice = notification.apply_silences(muted, view.status, notice, told.at)
         notices = (*notices, notice)
     return (view if muted is view.muted else dataclasses.replace(view, muted=muted)), notices
 
@@ -81,7 +79,7 @@ def _notices(before: View, view: View, told: ReducerInput) -> tuple[View, tuple[
 def _look(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
     """Ask all rules, and publish what changed."""
     view = dataclasses.replace(view, signs=view.signs.compare(slowness(view, now), now))
-    if advice.is_steady(view, now):
+    if autoscaler.is_steady(view, now):
         scalings = view.scalings.measured(view.fresh(now), view.status.slots, now)
         view = dataclasses.replace(view, scalings=scalings)
     findings: list[Finding] = []
@@ -92,4 +90,4 @@ def _look(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
             findings += found
             judged |= set(rule.alerts)
     book, asks = weigh(view.book, view.status, findings, judged, now)
-    return dataclasses.replace(view, book=book, looked=now, due=False), (*asks, *advice.nodes_due(view, now))
+    return dataclasses.replace(view, book=book, looked=now, due=False), (*asks, *autoscaler.nodes_due(view, now))

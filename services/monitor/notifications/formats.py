@@ -13,7 +13,7 @@ import xxhash
 from reknit.runtime.formatting import counted
 from reknit.status.alerts import AlertGroup, grouped
 
-from .notice import SEVERITIES, Notice
+from .notification import SEVERITIES, Notification
 
 FIRES_ON = 240.0
 """Seconds after which Alertmanager takes an alert for over that nobody has told of again."""
@@ -24,19 +24,19 @@ _COLOURS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
 class Format:
     """How notices become bodies."""
 
-    body: Callable[[Sequence[Notice]], Any]  # takes notices of one job, in order, and returns plain values
+    body: Callable[[Sequence[Notification]], Any]  # takes notices of one job, in order, and returns plain values
     together: bool = True  # a body may hold several notices of a job; else each is one
     waits: bool = True  # for more to come, as people read it
     renewed: bool = False  # what is still raised is to be told again and again
 
 
-def own(notices: Sequence[Notice]) -> Any:
+def own(notices: Sequence[Notification]) -> Any:
     """One alert, flat."""
     (notice,) = notices
     return notice.plain()
 
 
-def slack(notices: Sequence[Notice]) -> Any:
+def slack(notices: Sequence[Notification]) -> Any:
     """What Slack, Mattermost, Rocket.Chat and Discord (`…/slack`) take at their incoming webhooks."""
     attachments = []
     for group in grouped(notice.alert for notice in notices):
@@ -53,7 +53,7 @@ def slack(notices: Sequence[Notice]) -> Any:
     return {"text": _escaped(headline(notices)), "attachments": attachments}
 
 
-def alertmanager(notices: Sequence[Notice]) -> Any:
+def alertmanager(notices: Sequence[Notification]) -> Any:
     """What Alertmanager takes at `/api/v2/alerts`."""
     return [
         {
@@ -66,7 +66,7 @@ def alertmanager(notices: Sequence[Notice]) -> Any:
     ]
 
 
-def alertmanager_webhook(notices: Sequence[Notice]) -> Any:
+def alertmanager_webhook(notices: Sequence[Notification]) -> Any:
     """What Alertmanager itself posts to its receivers (version 4), for programs that were written for that."""
     alerts: list[dict[str, Any]] = [
         {
@@ -112,7 +112,7 @@ def format_for(url: str) -> str:
     return "slack" if chat else "json"
 
 
-def headline(notices: Sequence[Notice]) -> str:
+def headline(notices: Sequence[Notification]) -> str:
     """Say in one line what some notices of one job are about."""
     raised = [notice.alert for notice in notices if notice.alert.state == "raised"]
     job = f"job {notices[0].job}"
@@ -123,7 +123,7 @@ def headline(notices: Sequence[Notice]) -> str:
     return f"{job}: {worst.alert} ({worst.severity}){more}"
 
 
-def text(notices: Sequence[Notice]) -> str:
+def text(notices: Sequence[Notification]) -> str:
     """Say it in lines for people, one for each kind of alert."""
     groups = grouped(notice.alert for notice in notices)
     return "\n".join(
@@ -137,7 +137,7 @@ def title_of(group: AlertGroup) -> str:
     return f"{group.alert} is over" if group.state == "cleared" else f"{group.alert} ({group.severity})"
 
 
-def _labels(notice: Notice) -> dict[str, str]:
+def _labels(notice: Notification) -> dict[str, str]:
     alert = notice.alert
     return {
         "alertname": alert.alert,
@@ -147,7 +147,7 @@ def _labels(notice: Notice) -> dict[str, str]:
     }
 
 
-def _annotations(notice: Notice) -> dict[str, str]:
+def _annotations(notice: Notification) -> dict[str, str]:
     alert = notice.alert
     return {"summary": alert.reason} | ({"description": alert.suggestion} if alert.suggestion else {})
 

@@ -1,28 +1,19 @@
-"""All rules, one family a file. A rule looks at the view and says what is true now; it remembers nothing."""
+"""The alert rules, grouped by topic.
 
-from __future__ import annotations
+A rule is a pure function that returns the conditions that hold now. To add one, declare its alert in `AlertType`
+(`reknit/status/alerts.py`). Then write the function in one of these modules and add it to that module's `RULES`.
+"""
 
-from . import (
-    checkpoints,
-    failures,
-    losses_and_joins,
-    missed_heartbeats,
-    non_finite_loss,
-    progress,
-    replica_divergence,
-    stragglers,
-    unreachable_nodes,
-)
+from . import checkpoints, connectivity, failures, membership, numerics, progress, resources, stragglers
 from .rule import Rule
 
 RULES: tuple[Rule, ...] = (
     *failures.RULES,
-    *replica_divergence.RULES,
-    *non_finite_loss.RULES,
-    *losses_and_joins.RULES,
+    *numerics.RULES,
+    *membership.RULES,
     *progress.RULES,
     *stragglers.RULES,
     *checkpoints.RULES,
-    *missed_heartbeats.RULES,
-    *unreachable_nodes.RULES,
+    *connectivity.RULES,
+    *resources.RULES,
 )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.services.monitor.alerts.finding import Finding
-from reknit.services.monitor.view import View
+from reknit.services.monitor.alerting import Finding
+from reknit.services.monitor.state import View
 
 from .rule import Rule
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from reknit.services.monitor.alerts.finding import Finding
-from reknit.services.monitor.view import View
+from reknit.services.monitor.alerting import Finding
+from reknit.services.monitor.state import View
 from reknit.status.exit_status import last_line
 
 from .rule import Rule

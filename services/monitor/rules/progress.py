@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from reknit.events import WorkerHeartbeat
 from reknit.run.hangs import find_hang
-from reknit.services.monitor.alerts.finding import Finding
-from reknit.services.monitor.view import View
+from reknit.services.monitor.alerting import Finding
+from reknit.services.monitor.state import View
 
 from .rule import Rule
 

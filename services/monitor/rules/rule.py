@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterable
 
-from reknit.services.monitor.alerts.finding import Finding
-from reknit.services.monitor.view import View
+from reknit.services.monitor.alerting import Finding
+from reknit.services.monitor.state import View
 
 Look = Callable[[View, float], Iterable[Finding] | None]  # (view, monotonic now) -> as `Rule.found`
 

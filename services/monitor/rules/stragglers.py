@@ -1,7 +1,7 @@
-"""A straggler: by its own compute time a slot. Step times tell nothing, the ring makes them all equal.
+"""Rules about slow workers and unevenly distributed slots.
 
-A node that says of itself that it is slower (`--label speed=0.5`) is no straggler as long as it is as fast as it says.
-And slots that are too few to be shared out well: then workers wait for each other in every step.
+Workers are compared by their compute time per slot, because the all-reduce makes their step times equal. A node with
+a label such as `speed=0.5` is compared with the speed that it declares.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from collections.abc import Iterable
 from reknit.config.labels import speed_of
 from reknit.runtime.formatting import counted
 from reknit.sampling.micro_batch_assignment import soonest
-from reknit.services.monitor.alerts.finding import Finding
-from reknit.services.monitor.view import View
+from reknit.services.monitor.alerting import Finding
+from reknit.services.monitor.state import View
+from reknit.services.monitor.trends import SAMPLE_INTERVAL
 
+from . import remediation
 from .rule import Rule
 
 RAISE_AT = 2.0
@@ -28,7 +30,7 @@ HELD_UP = 0.8  # part of a step's compute time that must do without the slowest 
 FINER = range(2, 9)  # times as many slots that are thought of
 
 
-def compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
+def _compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
     """Return how long each worker computes a slot, and how long it should by the median of the others; {}: only one."""
     seconds = _seconds(view, now)
     speeds = {w: _said(view, w) for w in seconds}
@@ -40,13 +42,13 @@ def compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
 
 def slowness(view: View, now: float) -> dict[str, float]:
     """Return how many times as long as the others each worker computes, 1 if the difference is noise."""
-    times = compute_times(view, now)
+    times = _compute_times(view, now)
     return {w: own / usual if own - usual >= LEAST_SECONDS else 1.0 for w, (own, usual) in times.items()}
 
 
-def straggler(view: View, now: float) -> Iterable[Finding]:
+def _straggler(view: View, now: float) -> Iterable[Finding]:
     """A worker computes much slower than the others."""
-    for worker, (own, usual) in compute_times(view, now).items():
+    for worker, (own, usual) in _compute_times(view, now).items():
         limit = CLEAR_AT if ("straggler", worker) in view.raised else RAISE_AT
         if own <= limit * usual or own - usual < LEAST_SECONDS:
             continue
@@ -73,7 +75,7 @@ def _said(view: View, worker: str) -> float:
     return speed_of(node.labels) or 1.0 if node else 1.0
 
 
-def uneven(view: View, now: float) -> Iterable[Finding]:
+def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
     """Workers wait for each other, and more slots, or one worker less, would help."""
     seconds, slots, terms = _seconds(view, now), view.status.slots, view.status.terms
     if len(seconds) < 2 or terms is None or sum(p.slots for p in view.fresh(now)) != slots:
@@ -111,7 +113,37 @@ def median_without(ordered: list[float], value: float) -> float:
     return (nth((left - 1) // 2) + nth(left // 2)) / 2
 
 
+# ------------------------------------------------------------------------------------------------- Worsening stragglers
+
+
+SLOW = 3.0  # times as long as the others
+WORSE = 1.5  # the last third of what was seen, in terms of the first
+ENOUGH = 60.0  # seconds of it
+WORSENING_RELEASE = 10.0
+
+
+def _worsening(view: View, _now: float) -> Iterable[Finding]:
+    """A worker computes much slower than the others, and slower all the time."""
+    for worker, trend in view.signs.slowness.items():
+        known, values = view.status.workers.get(worker), [value for _, value in trend.samples]
+        third = len(values) // 3
+        if known is None or trend.span < ENOUGH or trend.slope() <= 0:
+            continue
+        first, last = sum(values[:third]) / third, sum(values[-third:]) / third
+        if last < SLOW or last < WORSE * first:
+            continue
+        reason = (
+            f"{worker} on {known.node} gets slower and slower: a slot takes {last:.1f} times as long as the others', "
+            f"{first:.1f} times {trend.span / 60:.0f} minutes ago"
+        )
+        see = f"see what else runs on {known.node}, and whether its processor is hot"
+        helped = known.node not in view.signs.replaced  # another process there was as slow: it is the machine
+        cure = remediation.replace(view, worker, see) if helped else remediation.drain(view, known.node, see)
+        yield Finding("straggler-worsens", worker, "warning", reason, **cure, hold=HOLD, release=WORSENING_RELEASE)
+
+
 RULES = (
-    Rule(("straggler",), straggler, ends=True, hears=HOLD),
-    Rule(("uneven-slots",), uneven, ends=True, hears=HOLD),
+    Rule(("straggler",), _straggler, ends=True, hears=HOLD),
+    Rule(("uneven-slots",), _load_imbalance, ends=True, hears=HOLD),
+    Rule(("straggler-worsens",), _worsening, ends=True, hears=SAMPLE_INTERVAL),
 )

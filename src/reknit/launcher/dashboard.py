@@ -88,7 +88,7 @@ def _serve(look: JobReader, place: Path) -> subprocess.Popen[bytes]:
         "REKNIT_MONITOR_PORT_FILE": str(place / "port"),
         "REKNIT_MONITOR_TOKEN_FILE": str(place / "token"),
     }
-    command = [sys.executable, "-P", "-m", "reknit.services.monitor.serve_job_page", look.job]
+    command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone", look.job]
     command += ["--live"] if look.live else []
     return subprocess.Popen(mortal(command), env=os.environ | env, stdin=subprocess.DEVNULL, start_new_session=True)
 

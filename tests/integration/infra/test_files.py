@@ -18,7 +18,7 @@ import yaml
 from reknit.config.resolve import INTERNAL_ENV
 from reknit.config.settings import NAMES, env_names
 from reknit.launcher.control_plane import SERVICES
-from reknit.services.monitor.metrics.job_figures import STATES
+from reknit.services.monitor.metrics import STATES
 from reknit.services.monitor.providers import kubernetes
 
 INFRA = Path(__file__).parents[3] / "infra"

@@ -22,11 +22,10 @@ from reknit.events import (
     WorkerStuck,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.services.monitor.histogram import Histogram
-from reknit.services.monitor.metrics.other_processes import OtherProcesses
-from reknit.services.monitor.metrics.per_process_metrics import Process, services_in
-from reknit.services.monitor.metrics.scrape import Figures
-from reknit.services.monitor.notifications.recipients import recipients
+from reknit.services.monitor.counters import Histogram
+from reknit.services.monitor.exporter import MetricsCollector, ProcessStatsPoller
+from reknit.services.monitor.metrics import Process, services_in
+from reknit.services.monitor.notifications.delivery import recipients
 from support.services.watched import Watched
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -51,9 +50,9 @@ def scrape(job: Watched) -> str:
     services = [Process("shards", "h", 1, 2.0)]
     store = {"stats": {"storage": 5}, "config": {"max_storage": 9}}
     brokers = [{"name": "b", "mem": 1, "connections": 2, "slow_consumers": 0, "jetstream": store}]
-    others = OtherProcesses()
+    others = ProcessStatsPoller()
     others.services, others.brokers = services, brokers
-    figures = Figures(lambda: {"j": job.state}, lambda: job.now, others, senders)
+    figures = MetricsCollector(lambda: {"j": job.state}, lambda: job.now, others, senders)
     return figures.page("")[0].decode()
 
 

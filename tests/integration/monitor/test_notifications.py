@@ -27,9 +27,9 @@ from reknit.events import Alert, JobFinished, WorkerStuck
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.service_runner.reducer_types import ReducerInput, Tick
 from reknit.services.monitor.decide import decide
-from reknit.services.monitor.notifications import formats, notifier, silencing
-from reknit.services.monitor.notifications.notice import SEVERITIES, Notice
-from reknit.services.monitor.notifications.recipients import recipients
+from reknit.services.monitor.notifications import delivery, formats, notification
+from reknit.services.monitor.notifications.delivery import recipients
+from reknit.services.monitor.notifications.notification import SEVERITIES, Notification
 from reknit.status import requests
 from support.buses import joined, until, wait_until
 from support.servers.webhook_receiver import Ear
@@ -46,7 +46,7 @@ def stuck(worker: str, state: str = "T stopped") -> WorkerStuck:
 
 def told(job: Watched) -> list[tuple[str, str]]:
     """Of which stuck workers people are notified: (subject, state)."""
-    notices = [n for n in job.done if isinstance(n, Notice) and not n.silenced]
+    notices = [n for n in job.done if isinstance(n, Notification) and not n.silenced]
     return [(n.alert.subject, n.alert.state) for n in notices if n.alert.alert == "worker-stuck"]
 
 
@@ -93,17 +93,17 @@ def test_a_silence_that_outlasts_the_run_ends_too() -> None:
     job.tick(30)  # so long the runner tells that time goes on
     wake = decide(job.state, ReducerInput("j", Tick(), job.now, at=job.now)).wake
     assert wake == pytest.approx(3570)
-    assert not [n for n in job.done if isinstance(n, Notice) and not n.silenced]
+    assert not [n for n in job.done if isinstance(n, Notification) and not n.silenced]
     job.tick(wake, every=wake)
-    assert [n.alert.alert for n in job.done if isinstance(n, Notice) and not n.silenced] == ["job-failed"]
+    assert [n.alert.alert for n in job.done if isinstance(n, Notification) and not n.silenced] == ["job-failed"]
 
 
 # ------------------------------------------------------------------------------------------------------------ formats
 
 
-def notices(*alerts: tuple[str, str, str, str]) -> list[Notice]:
+def notices(*alerts: tuple[str, str, str, str]) -> list[Notification]:
     return [
-        Notice(
+        Notification(
             Alert(alert=a, subject=s, state=state, severity=severity, reason=f"{s} <died> & left", suggestion="look"),
             id=f"{a}/{s}",
             job="digits",
@@ -325,12 +325,14 @@ def posted(ear: Ear, labels: dict[str, str], status: str) -> dict[str, Any]:
 
 async def test_alertmanager_is_told_again_and_again_of_what_is_still_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else it would take it for over after some minutes; what is silenced is not told."""
-    monkeypatch.setattr(notifier, "RENEW_EVERY", 0.01)
+    monkeypatch.setattr(delivery, "RENEW_EVERY", 0.01)
     job = Watched("w1-0", "w2-0")
     job.publish(requests.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0"))
     async with Ear() as ear:
         senders = recipients(MonitorSettings(alert_webhook=ear.url, alert_format="alertmanager"))
-        async with notifier.Notifier(senders).sending(lambda: silencing.raised(job.state.status, job.now)):
+        async with delivery.Notifier(senders).sending(
+            lambda: notification.active_notifications(job.state.status, job.now)
+        ):
             await until(lambda: len(ear.bodies) >= 2, "the second time")
         for body in ear.bodies:
             assert {alert["labels"]["subject"] for alert in body} == {"w2-0"}

@@ -19,7 +19,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, CheckpointFailed, StepsCommitted
 from reknit.sampling.micro_batch_assignment import split
-from reknit.services.monitor import http_server
+from reknit.services.monitor.dashboard import server
 from support.buses import Broker, joined, until
 from support.services.monitored import RUNS, STUCK, beating, begin
 from support.services.service_process import ServiceProcess, ready
@@ -190,20 +190,18 @@ async def test_a_taken_port_is_said_once_and_served_when_it_is_free(
     said: list[str] = []
     told = tmp_path / "port"
     tries = iter(range(1000))
-    monkeypatch.setattr(http_server, "BIND_AGAIN", 0.001)
+    monkeypatch.setattr(server, "BIND_AGAIN", 0.001)
     monkeypatch.setattr(
-        http_server, "_log", SimpleNamespace(error=lambda *_, **about: said.append(about["reason"]), info=print)
+        server, "_log", SimpleNamespace(error=lambda *_, **about: said.append(about["reason"]), info=print)
     )
-    monkeypatch.setattr(
-        http_server, "listen", lambda *place, listen=http_server.listen: (next(tries), listen(*place))[1]
-    )
+    monkeypatch.setattr(server, "listen", lambda *place, listen=server.listen: (next(tries), listen(*place))[1])
     heard: list[int] = []
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
         settings = MonitorSettings(monitor_port=port, monitor_port_file=str(told))
-        async with http_server.serving(Starlette(), settings, lambda _address, port: heard.append(port)):
+        async with server.serving(Starlette(), settings, lambda _address, port: heard.append(port)):
             await until(lambda: next(tries) > 20, "many tries")
             assert len(said) == 1
             assert told.read_text().startswith(f"cannot listen on 127.0.0.1:{port}: Address already in use; set ")

@@ -51,7 +51,7 @@ def test_wheel_contains_every_module(built: Built) -> None:
     assert "reknit/services/membership/__init__.py" in wanted
     assert wanted <= names
     assert "reknit/py.typed" in names
-    page = ROOT / "services" / "monitor" / "page"
+    page = ROOT / "services" / "monitor" / "dashboard" / "static"
     assert {f"reknit/{file.relative_to(ROOT)}" for file in page.rglob("*") if file.is_file()} <= names
 
 

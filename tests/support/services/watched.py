@@ -9,7 +9,7 @@ from reknit.events import Alert, JobSubmitted, NodeHeartbeat, StepsCommitted, Te
 from reknit.sampling.micro_batch_assignment import split
 from reknit.service_runner.reducer_types import ReducerInput
 from reknit.services.monitor.decide import decide
-from reknit.services.monitor.view import View
+from reknit.services.monitor.state import View
 from reknit.status.status import Status
 from support.services.history import member, registered, world
 from support.services.reducer_harness import Desk

@@ -23,9 +23,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.sampling.micro_batch_assignment import split
-from reknit.services.monitor.history.downsampled_series import KEPT, Series, add, along_steps, between, speed
-from reknit.services.monitor.history.job_history import History
-from reknit.services.monitor.history.world_changes import MOST_CHANGES
+from reknit.services.monitor.history import MOST_CHANGES, History
+from reknit.services.monitor.time_series import KEPT, Series, add, along_steps, between, speed
 from reknit.status.reducer import see
 from reknit.status.status import Status
 from support.services.history import member, registered, world

@@ -1,1 +1,0 @@
-"""From what is true to what is raised: findings of the rules, and when an alert begins and ends."""

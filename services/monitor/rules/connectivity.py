@@ -1,0 +1,141 @@
+"""Rules about missed heartbeats, unreachable nodes and links that break repeatedly."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from reknit.gossip.config import TRAIN
+from reknit.gossip.observers import count, observers
+from reknit.services.monitor.alerting import Finding
+from reknit.services.monitor.state import View
+from reknit.services.monitor.trends import LINK_FAILURE_WINDOW
+
+from . import remediation
+from .rule import Rule
+
+# ---------------------------------------------------------------------------------------------------- Missed heartbeats
+# If no heartbeats arrive at all, the fault is probably in the broker or the network. The rule then raises one alert for
+# the job instead of one for each worker.
+
+
+ALERT = "heartbeats-missed"
+TIMEOUT = 15.0  # Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
+JOB_TIMEOUT = 10.0
+HEARTBEAT_RELEASE = 1.0
+
+
+def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
+    """Find the workers and agents that send no heartbeats, or the job if none of them does."""
+    if view.deaf(now) or view.since_listening(now) < TIMEOUT:
+        return [*_already_raised(view), *_job(view, now)]
+    return [*_workers(view, now), *_agents(view, now)]
+
+
+def _already_raised(view: View) -> Iterable[Finding]:
+    """Keep the alerts of members and their nodes while the monitor cannot check their heartbeats."""
+    subjects = {name for worker in view.status.members for name in (worker.worker, worker.node)}
+    for (name, subject), alert in view.raised.items():
+        if name == ALERT and subject in subjects:
+            yield Finding(ALERT, subject, alert.severity, alert.reason, release=HEARTBEAT_RELEASE)
+
+
+def _workers(view: View, now: float) -> Iterable[Finding]:
+    if not _running(view):
+        return
+    for worker in view.status.members:
+        last = max(worker.heard or 0.0, worker.since, view.listening or 0.0)
+        if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
+            phase = f" (last phase: {worker.pulse.phase})" if worker.pulse else ""
+            reason = f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} s{phase}"
+            hint = f"check that {worker.node} is reachable and that process {worker.pid} is running"
+            yield Finding(ALERT, worker.worker, "warning", reason, hint, release=HEARTBEAT_RELEASE)
+
+
+def _agents(view: View, now: float) -> Iterable[Finding]:
+    """Check only nodes that have members. When an agent dies, `worker-lost` reports its workers."""
+    needed = {worker.node for worker in view.status.members}
+    for node in view.status.nodes.values():
+        if node.up and node.node in needed and now - max(node.heard or 0.0, view.listening or 0.0) > TIMEOUT:
+            reason = f"no heartbeat from the agent of {node.node} for more than {TIMEOUT:.0f} s"
+            hint = f"check that {node.host or node.node} is reachable and that its agent is running"
+            yield Finding(ALERT, node.node, "warning", reason, hint, release=HEARTBEAT_RELEASE)
+
+
+def _job(view: View, now: float) -> Iterable[Finding]:
+    if _running(view) and view.status.members and view.deaf(now) and view.since_listening(now) > JOB_TIMEOUT:
+        reason = f"no heartbeat from any worker for more than {JOB_TIMEOUT:.0f} s"
+        hint = "check the broker and the network between it and the workers; training continues without the broker"
+        yield Finding(ALERT, view.job, "warning", reason, hint, hold=JOB_TIMEOUT - 2.0, release=HEARTBEAT_RELEASE)
+
+
+def _running(view: View) -> bool:
+    return view.status.world is not None and view.status.world.status == "running"
+
+
+# ---------------------------------------------------------------------------------------------------- Unreachable nodes
+# Nobody is evicted for it: what carries their heartbeats works. The gossip between them does not, and so one kind of
+# evidence is missing for the day when something does fail.
+
+
+FRESH = 3.0
+UNREACHABLE_HOLD = 5.0
+_HINT = "is UDP between the nodes let through? Gossip listens on a free port of each node's address"
+
+
+def _unreachable(view: View, now: float) -> Iterable[Finding]:
+    """Find nodes that send heartbeats but cannot exchange gossip with their neighbors."""
+    heard = {
+        name: node.pulse
+        for name, node in view.status.nodes.items()
+        if node.up and node.pulse is not None and node.heard is not None and now - node.heard <= FRESH
+    }
+    reasons = {
+        name: f"{name} cannot reach most of the nodes that it probes, although its heartbeats arrive"
+        for name, pulse in heard.items()
+        if pulse.sick
+    }
+    if reports := {name: pulse.silent for name, pulse in heard.items() if pulse.silent}:
+        for name, by in count(reports, observers(heard, TRAIN), TRAIN).out.items():
+            if name in heard:
+                reasons[name] = f"{', '.join(by)} cannot reach {name}; it is not evicted, because its heartbeats arrive"
+    return [
+        Finding("node-unreachable", name, "warning", reason, _HINT, UNREACHABLE_HOLD)
+        for name, reason in reasons.items()
+    ]
+
+
+# ---------------------------------------------------------------------------------------------------------- Link errors
+
+
+MIN_LINK_FAILURES = 3
+LINK_RELEASE = 60.0
+
+
+def _link_errors(view: View, now: float) -> Iterable[Finding]:
+    """Links broke three times within ten minutes; a node that is at one end of more of them than any other is named."""
+    recent = [b for b in view.signs.breaks if now + view.ahead - b.at < LINK_FAILURE_WINDOW]
+    if len(recent) < MIN_LINK_FAILURES:
+        return
+    ends = Counter(node for b in recent for node in (b.one, b.other))
+    (worst, count), *rest = ends.most_common()
+    others = sorted({b.one if b.other == worst else b.other for b in recent if worst in (b.one, b.other)})
+    look = f"look at the network between {worst} and {', '.join(others[:3])}"
+    reason = f"links of {worst} broke {count} times within ten minutes, though both ends lived: to {', '.join(others)}"
+    if count < MIN_LINK_FAILURES:
+        return
+    # with a single partner either may be at fault
+    at_fault = len(others) > 1 and count > max((n for _, n in rest), default=0)
+    cure = (
+        remediation.drain(view, worst, look)
+        if at_fault
+        else remediation.Remediation(suggestion=look, remedy="", target="")
+    )
+    yield Finding("link-errors", worst, "warning", reason, **cure, release=LINK_RELEASE)
+
+
+RULES = (
+    Rule((ALERT,), _missed_heartbeats, ends=True),
+    Rule(("node-unreachable",), _unreachable, ends=True, hears=0.0),
+    Rule(("link-errors",), _link_errors, ends=True),
+)

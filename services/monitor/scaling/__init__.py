@@ -1,1 +1,0 @@
-"""How many workers a job should have: measured, predicted, and said; nothing here does it."""

@@ -1,1 +1,0 @@
-"""What is remembered over time: figures that `foresight/` and `scaling/` judge by."""
