@@ -1,35 +1,86 @@
-"""Runs a script of `torchrun_scripts` under torchrun and reknit, and compares the tensors that it saves."""
+"""Runs the scripts of `torchrun_scripts` under torchrun or reknit, so that their results can be compared."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from support.launchers import REKNIT, Command, Place
 from support.saved_files import saved_files
 
 SCRIPTS = Path(__file__).parent / "torchrun_scripts"
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-REKNIT_RUN = [*REKNIT, "run", "--standalone", "--nproc-per-node", "2"]
-TIMEOUT = 300.0
+TIMEOUT = 400.0  # Only reached if a test fails.
+
+
+def torchrun(ranks: int, *flags: str) -> list[str]:
+    return [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", *flags]
+
+
+def reknit_run(ranks: int, *flags: str) -> list[str]:
+    return [*REKNIT, "run", "--standalone", f"--nproc-per-node={ranks}", *flags]
+
+
+def start(place: Place, launcher: list[str], script: str, out: str, *args: str, **variables: str) -> Command:
+    """Start a script that saves its files in the directory `out`."""
+    env = place.env | {"OMP_NUM_THREADS": "1", "OUT": out, "HF_HOME": str(place.folder / "huggingface")} | variables
+    place.commands.append(Command(place, [*launcher, str(SCRIPTS / f"{script}.py"), *args], env, subprocess.PIPE))
+    return place.commands[-1]
 
 
 def run(place: Place, launcher: list[str], script: str, out: str, *, code: int = 0, **variables: str) -> Command:
     """Run a script that saves its files in the directory `out`, and check its exit code."""
-    env = place.env | {"OMP_NUM_THREADS": "1", "OUT": out, "HF_HOME": str(place.folder / "huggingface")} | variables
-    command = Command(place, [*launcher, str(SCRIPTS / f"{script}.py")], env, subprocess.PIPE)
-    place.commands.append(command)
+    command = start(place, launcher, script, out, **variables)
     assert command.wait(TIMEOUT) == code, command.shown
     return command
 
 
-def assert_kill_changes_nothing(place: Place, script: str, *, kill_at: int, **variables: str) -> Command:
-    """Require that a run with one kill saves the same tensors as torchrun without failures. Return the former."""
-    actual = run(place, REKNIT_RUN, script, "actual", KILL_AT=str(kill_at), **variables)
-    run(place, TORCHRUN, script, "expected", **variables)
-    expected = saved_files(place.folder / "expected")
-    assert any(expected.values())
-    assert saved_files(place.folder / "actual") == expected, actual.shown
+def result_line(lines: Iterable[str]) -> str:
+    """Return the only line with a result, from the word RESULT on."""
+    lines = list(lines)
+    results = [line[line.index("RESULT ") :].strip() for line in lines if "RESULT " in line]
+    assert len(results) == 1, "\n".join(lines)
+    return results[0]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What one script of a sequence has produced."""
+
+    directory: Path
+
+    @property
+    def out(self) -> Path:
+        return self.directory / "out"
+
+    @property
+    def result(self) -> str:
+        return result_line((self.directory / "stdout-0").read_text().splitlines())
+
+
+def run_in_sequence(
+    directory: Path, launcher: list[str], scripts: Mapping[str, Mapping[str, str]]
+) -> dict[str, Outcome]:
+    """Run scripts one after the other in a single job. `scripts` maps each script to its environment variables."""
+    plan = {name: [str(SCRIPTS / f"{name}.py"), dict(variables)] for name, variables in scripts.items()}
+    place = Place(directory)
+    try:
+        command = start(place, launcher, "run_in_sequence", "out", json.dumps(plan))
+        assert command.wait(TIMEOUT) == 0, command.shown
+        place.nothing_left()
+    finally:
+        place.clean()
+    return {name: Outcome(directory / name) for name in scripts}
+
+
+def run_with_kill(place: Place, script: str, expected: Outcome, *, kill_at: int, **variables: str) -> Command:
+    """Run a script on two ranks with one kill, and require that it saves the tensors of the reference."""
+    actual = run(place, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **variables)
+    files = saved_files(expected.out)
+    assert any(files.values())
+    assert saved_files(place.folder / "actual") == files, actual.shown
     place.nothing_left()
     return actual

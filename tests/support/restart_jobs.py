@@ -14,6 +14,16 @@ JOB = "scripted"
 TIMEOUT = 180.0  # Only reached if a test fails.
 
 
+def preloading_forkservers(place: Place) -> list[int]:
+    """Return the pids of the forkservers that have finished preloading a script's imports."""
+    return place.pids("reknit forkserver: has loaded")
+
+
+def wait_for_worker_process(place: Place, job: str, worker: str) -> None:
+    """Wait until a node has joined the job and forked the process of a worker."""
+    until(lambda: place.pids(f"reknit worker {job}/{worker}"), f"the process of {worker}", TIMEOUT, 0.2)
+
+
 class RestartJob:
     """A job whose nodes all run on this machine."""
 
@@ -43,7 +53,7 @@ class RestartJob:
         return self.place.json("status", "--job", JOB)
 
     def wait_for_preloading(self, nodes: int = 1) -> None:
-        until(lambda: len(self.place.pids("has loaded what the script imports")) == nodes, "preloading", TIMEOUT)
+        until(lambda: len(preloading_forkservers(self.place)) == nodes, "preloading", TIMEOUT, 0.2)
 
     def finish(self, *nodes: Command) -> None:
         self.place.open("finish")

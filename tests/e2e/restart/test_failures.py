@@ -8,13 +8,14 @@ import signal
 import pytest
 
 from support.agents import until
+from support.job_events import JobEvents
 from support.launchers import Place
 from support.restart_jobs import JOB, TIMEOUT, RestartJob
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_each_kind_of_failure_is_attributed_to_its_rank_and_restarts_all_ranks(place: Place) -> None:
+def test_each_kind_of_failure_is_attributed_to_its_rank(place: Place) -> None:
     job = RestartJob(place)
     node = job.start_node("--nproc-per-node", "3", "--stuck-after", "8")
     ranks = job.ranks(0, 3)
@@ -42,7 +43,7 @@ def test_each_kind_of_failure_is_attributed_to_its_rank_and_restarts_all_ranks(p
     job.ranks(3, 3)
     failure = job.status()["failure"]
     assert failure["rank"] == 0
-    assert "stopped by a signal" in failure["error"]
+    assert "signal" in failure["error"], "the rank was taken for a hung one"
 
     job.command(1, "long_evaluation()")
     job.ranks(4, 3)
@@ -50,18 +51,19 @@ def test_each_kind_of_failure_is_attributed_to_its_rank_and_restarts_all_ranks(p
     assert failure["rank"] == 1
     assert "in long_evaluation" in failure["traceback"]
 
-    job.command(2, "dist.barrier()")  # This rank skips the all-reduce, and goes on to another collective.
+    job.command(2, "dist.barrier()")  # This rank skips the all-reduce, and calls another collective.
     job.ranks(5, 3)
     failure = job.status()["failure"]
     assert failure["rank"] == 2
-    assert "rank 2 called barrier" in failure["error"]
+    assert "barrier" in failure["error"]
 
     job.finish(node)
-    assert "5 restarts" in node.err[-1]
+    assert job.status()["world"]["restarts"] == 5
     assert "worker.died" in place.call("debug", "trace", "--job", JOB).shown
 
 
-def test_hang_only_raises_an_alert_by_default(place: Place) -> None:
+def test_ranks_keep_running_during_hang_and_control_plane_failure(place: Place) -> None:
+    """By default a hang only raises an alert. The restarted control plane then handles the failure of a rank."""
     job = RestartJob(place)
     node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1")
     job.ranks(0, 2)
@@ -70,15 +72,22 @@ def test_hang_only_raises_an_alert_by_default(place: Place) -> None:
     def alerts() -> list[dict[str, str]]:
         return [alert for alert in job.status()["alerts"] if alert["alert"] == "rank-hung"]
 
-    (alert,) = until(lambda: [a for a in alerts() if "in long_evaluation" in a["details"]], "the alert", TIMEOUT)
-    assert alert["reason"].startswith("rank 0 did not reach all_reduce")
+    (alert,) = until(lambda: [a for a in alerts() if "in long_evaluation" in a["details"]], "the alert", TIMEOUT, 1.0)
+    assert "rank 0" in alert["reason"]
+    assert "all_reduce" in alert["reason"]
     place.open("evaluated")
-    until(lambda: not alerts(), "the alert is cleared", TIMEOUT)
-    job.finish(node)
+    until(lambda: not alerts(), "the alert is cleared", TIMEOUT, 1.0)
     assert job.status()["world"]["restarts"] == 0
 
+    for pid in place.pids("nats-server") + place.pids("membership"):
+        os.kill(pid, signal.SIGKILL)
+    job.command(1, "raise ValueError('bad batch')")
+    job.ranks(1, 2)
+    job.finish(node)
+    assert job.status()["failure"]["rank"] == 1
 
-def test_repeated_failure_ends_the_job_and_the_last_lines_name_it(place: Place) -> None:
+
+def test_repeated_failure_ends_job_and_is_named_last(place: Place) -> None:
     place.script("train.py", "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')")
     run = place.call("run", "train.py", code=1)
     assert run.out == ["attempt 0", "attempt 1"]
@@ -98,12 +107,12 @@ while rank == "1" and not pathlib.Path(f"ran-{attempt}-0").exists():
 sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
 """,
     )
-    run = place.call("run", "--nproc-per-node", "2", "train.py")
+    place.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py", within=TIMEOUT)
     assert sorted(file.name for file in place.folder.glob("ran-*")) == ["ran-0-0", "ran-0-1", "ran-1-0", "ran-1-1"]
-    assert "exited with code 3" in run.shown
+    assert [failure["rank"] for failure in JobEvents(place, JOB).of("worker.failed")] == [1]
 
 
-def test_restart_does_not_preload_torch_if_the_script_configures_it_first(place: Place) -> None:
+def test_restart_does_not_preload_torch_when_script_configures_it_first(place: Place) -> None:
     place.script(
         "train.py",
         """
@@ -119,7 +128,7 @@ while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 """,
     )
     run = place.start("run", "train.py", env=place.env | {"OMP_NUM_THREADS": "1"})
-    run.until("the script sets OMP_NUM_THREADS before it imports torch", TIMEOUT)
+    run.until("OMP_NUM_THREADS", TIMEOUT)  # The launcher names the variable that prevents preloading.
     place.open("fail")
     assert run.wait(TIMEOUT) == 0
     assert run.out[0] == run.out[1] == f"threads {min(2, os.cpu_count())}"

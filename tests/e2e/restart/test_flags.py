@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import zipapp
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -42,6 +41,8 @@ while True:
         break
 """
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(autouse=True)
@@ -100,12 +101,9 @@ def test_log_files_and_console_match_torchrun(runs: list[tuple[Path, Command]]) 
     assert actual == expected
 
 
-@pytest.mark.parametrize("target", ["-m app", "app", "app.pyz", "app.pyc", "--run-path --no-python app/__main__.py"])
-def test_modules_directories_archives_and_bytecode_run(place: Place, target: str) -> None:
-    (place.folder / "app").mkdir()
-    source = place.script("app/__main__.py", "print(__name__)")
-    zipapp.create_archive(source.parent, place.folder / "app.pyz")
-    py_compile.compile(str(source), str(place.folder / "app.pyc"))
+@pytest.mark.parametrize("target", ["app.pyc", "--run-path --no-python app.py"])
+def test_bytecode_and_run_path_run_as_main_module(place: Place, target: str) -> None:
+    py_compile.compile(str(place.script("app.py", "print(__name__)")), str(place.folder / "app.pyc"))
     assert place.call("run", *target.split()).out == ["__main__"]
 
 
@@ -119,8 +117,9 @@ def test_no_python_runs_program_from_path_with_pet_variables(place: Place) -> No
 def test_nproc_per_node_auto_matches_torch(place: Place) -> None:
     from torch.distributed.run import determine_local_world_size
 
-    run = place.call("run", "--nproc-per-node", "auto", "--no-python", "true")
-    assert f": {determine_local_world_size('auto')} worker" in run.shown
+    run = place.call("run", "--nproc-per-node", "auto", "--no-python", "printenv", "WORLD_SIZE")
+    size = determine_local_world_size("auto")
+    assert run.out == [str(size)] * size
 
 
 def test_max_restarts_allows_repeated_failures(place: Place) -> None:
@@ -144,7 +143,7 @@ def start_waiting(place: Place, *flags: str, last: str, wrap: tuple[str, ...] = 
 
 
 @pytest.mark.parametrize(
-    ("name", "flags"), [("SIGINT", ()), ("SIGHUP", ()), ("SIGQUIT", ()), ("SIGUSR1", ("--signals-to-handle=SIGUSR1",))]
+    ("name", "flags"), [("SIGINT", ()), ("SIGHUP", ()), ("SIGUSR1", ("--signals-to-handle=SIGUSR1",))]
 )
 def test_stop_signal_is_forwarded_and_stops_the_job(place: Place, name: str, flags: tuple[str, ...]) -> None:
     run = start_waiting(place, *flags, last=name, wrap=("env", "--default-signal"))

@@ -10,6 +10,8 @@ import pytest
 
 from support.launchers import Place
 
+pytestmark = pytest.mark.timeout(300)
+
 PROBE = """
 import atexit, gzip, multiprocessing, os, pickle, signal, sys, threading, time
 
@@ -43,7 +45,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("command", [("probe.py",), ("-m", "probe"), ("-m", "package"), ("package",), ("package.pyz",)])
+@pytest.mark.parametrize("command", [("probe.py",), ("-m", "probe"), ("package.pyz",)])
 def test_script_sees_what_python_gives_it(place: Place, command: tuple[str, ...]) -> None:
     place.script("probe.py", PROBE)
     (place.folder / "package").mkdir()

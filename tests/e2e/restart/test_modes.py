@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
 import pytest
 
 from support.agents import until
-from support.launchers import Place
+from support.job_events import JobEvents
+from support.launchers import WITHOUT_TORCH, Place
+from support.restart_jobs import preloading_forkservers
 
 pytestmark = pytest.mark.timeout(300)
 TIMEOUT = 180.0
 
 RING_SCRIPT = """
-import os, torch, reknit
+import os, time, torch, reknit
 from torch.utils.data import TensorDataset
 
 torch.manual_seed(0)
@@ -21,63 +28,69 @@ data = TensorDataset(torch.randn(64, 4))
 with reknit.join() as ring:
     assert "RANK" not in os.environ
     ring.track(model=model, optimizer=optimizer)
-    for step in ring.steps(data, micro_batch=4, slots=2, epochs=1, seed=0):
+    for step in ring.steps(data, micro_batch=4, slots=2, steps=400, seed=0):
         for (x,) in step:
-            step.backward(model(x).square().mean())
+            if not os.path.exists("gate"):
+                time.sleep(0.5)
+            step.backward((model(x) - x[:, :1].sin()).square().mean())
         optimizer.step()
     if ring.lead:
         open(os.environ["RESULT"], "w").write(repr(model.weight.tolist()))
 """
 
 
-def test_calling_join_selects_ring_mode_and_gives_the_result_of_the_flag(place: Place) -> None:
+def has_preloaded_torch(place: Place) -> bool:
+    with suppress(OSError):  # A forkserver exits if it must omit a package.
+        return any("libtorch" in Path(f"/proc/{pid}/maps").read_text() for pid in preloading_forkservers(place))
+    return False
+
+
+def test_join_selects_ring_mode_and_torch_is_preloaded_for_replacements(place: Place) -> None:
     place.script("train.py", RING_SCRIPT)
-    for result, flags in (("called", ()), ("flag", ("--ring",))):
-        env = place.env | {"RESULT": result}
-        run = place.call("run", "--job", result, "--nproc-per-node", "2", *flags, "train.py", env=env, within=TIMEOUT)
-        assert sum("ring mode:" in line for line in run.err) == 1
-        assert "restart mode" not in run.shown
-        assert place.json("status", "--job", result)["mode"] == "ring"
-    assert (place.folder / "called").read_text() == (place.folder / "flag").read_text()
+    run = place.start("run", "--job", "j", "--nproc-per-node", "2", "train.py", env=place.env | {"RESULT": "actual"})
+    until(lambda: has_preloaded_torch(place), "preloading", TIMEOUT, 0.2)
+    place.open("gate")
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert place.json("status", "--job", "j")["mode"] == "ring"
+    env = place.env | {"RESULT": "expected", "OMP_NUM_THREADS": "1"}
+    subprocess.run([sys.executable, "train.py"], cwd=place.folder, env=env, check=True)
+    assert (place.folder / "actual").read_text() == (place.folder / "expected").read_text()
 
 
-def test_torch_is_preloaded_for_replacements_after_a_script_selects_ring_mode(place: Place) -> None:
-    place.script("train.py", RING_SCRIPT.replace("epochs=1,", "steps=10**6,"))
-    run = place.start("run", "--nproc-per-node", "2", "train.py")
-    until(lambda: place.pids("has loaded what the script imports"), "preloading", TIMEOUT)
-    assert "cannot be preloaded" not in run.shown
-
-
-def test_source_text_does_not_select_a_mode(place: Place) -> None:
+def test_source_text_does_not_select_mode(place: Place) -> None:
     place.script("train.py", "import os, reknit\nif 'RANK' not in os.environ:\n    reknit.join()")
-    assert "restart mode:" in place.call("run", "train.py").shown
+    place.call("run", "--job", "j", "train.py", within=TIMEOUT)
+    assert place.json("status", "--job", "j")["mode"] == "restart"
 
 
-def test_workers_that_select_different_modes_fail_the_job(place: Place) -> None:
-    place.script(
-        "train.py", "import os, time, reknit\nif os.environ['RANK'] == '0':\n    reknit.join()\n    time.sleep(999)"
-    )
-    run = place.call("run", "--nproc-per-node", "2", "train.py", code=1, within=TIMEOUT)
-    assert "must use the same mode" in run.shown
+def test_job_fails_when_workers_select_different_modes(place: Place) -> None:
+    lease = "for _ in reknit.lease('x', [1]):\n        signal.pause()"
+    place.script("train.py", f"import os, signal, reknit\nif os.environ['RANK'] == '0':\n    {lease}")
+    place.call("run", "--job", "j", "--nproc-per-node", "2", "train.py", code=1, within=TIMEOUT)
+    events = JobEvents(place, "j")
+    assert {event["mode"] for event in events.of("job.mode")} == {"restart", "ring"}
+    assert events.of("job.finished", outcome="failed")
 
 
-def test_joining_after_init_process_group_fails_without_a_restart(place: Place) -> None:
+def test_join_fails_without_restart_when_process_group_exists(place: Place) -> None:
     place.script("train.py", "import reknit, torch.distributed as d\nd.init_process_group('gloo')\nreknit.join()")
-    run = place.call("run", "train.py", code=1, within=TIMEOUT)
-    assert "a job cannot use both modes" in run.err[-1]
-    assert "restarted" not in run.shown
+    run = place.call("run", "--job", "j", "train.py", code=1, within=TIMEOUT)
+    assert "init_process_group" in run.err[-1]
+    (failure,) = JobEvents(place, "j").of("worker.failed")
+    assert failure["fatal"]
+    assert "MixedModesError" in failure["traceback"]
 
 
-def test_joining_in_a_child_process_is_an_error(place: Place) -> None:
+def test_ring_api_fails_in_child_process(place: Place) -> None:
     """Each child would otherwise train a model of its own."""
     child = "import reknit; list(reknit.lease('x', [1]))"
     place.script("train.py", f"import subprocess, sys\nsys.exit(subprocess.call([sys.executable, '-c', {child!r}]))")
     run = place.call("run", "--max-restarts", "0", "train.py", code=1, within=TIMEOUT)
-    assert "outside the main thread of the process" in run.shown
+    assert "MixedModesError" in run.shown
 
 
-def test_ring_flag_fails_if_nothing_joins(place: Place) -> None:
+def test_ring_flag_fails_when_script_does_not_join(place: Place) -> None:
     place.script("train.py", "print('no ring here')")
-    run = place.call("run", "--ring", "train.py", code=1, within=TIMEOUT)
-    assert "never joined the ring" in run.shown
-    assert "restart mode runs any torchrun script" in run.shown
+    run = place.call("run", "--job", "j", "--ring", "train.py", code=1, env=place.env | WITHOUT_TORCH, within=TIMEOUT)
+    assert JobEvents(place, "j").of("worker.failed", error_type="UsageError")
+    assert "--ring" in run.shown

@@ -19,7 +19,6 @@ PYTHON = os.environ.get("TENSORFLOW_PYTHON", "")
 TIMEOUT = 300.0
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.timeout(2 * TIMEOUT),
     pytest.mark.skipif(not PYTHON, reason="needs TensorFlow: run `make test-tensorflow`, or set TENSORFLOW_PYTHON"),
 ]

@@ -4,26 +4,31 @@ from __future__ import annotations
 
 import pytest
 
-from support.launcher_comparison import TIMEOUT, assert_kill_changes_nothing
+from support.launcher_comparison import TIMEOUT, Outcome, run_in_sequence, run_with_kill, torchrun
 from support.launchers import Place
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
 
-@pytest.mark.parametrize("seedable_sampler", ["", pytest.param("1", marks=pytest.mark.slow)])
-def test_accelerate_resumes_from_memory_during_gradient_accumulation(place: Place, seedable_sampler: str) -> None:
+@pytest.fixture(scope="module")
+def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
+    scripts = {"recipe_accelerate": {}, "recipe_trainer": {}, "recipe_lightning": {}}
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
+
+
+def test_accelerate_resumes_from_memory_during_gradient_accumulation(
+    place: Place, under_torchrun: dict[str, Outcome]
+) -> None:
     """The latest snapshot is in the second epoch, after the first of three accumulated batches."""
-    actual = assert_kill_changes_nothing(place, "recipe_accelerate", kill_at=13, SEEDABLE=seedable_sampler)
-    assert "resuming after step 12 from memory" in actual.shown, actual.shown
+    actual = run_with_kill(place, "recipe_accelerate", under_torchrun["recipe_accelerate"], kill_at=13)
+    assert "step 12" in actual.shown, actual.shown
 
 
-@pytest.mark.slow
-def test_transformers_trainer_resumes_when_killed_during_save(place: Place) -> None:
-    actual = assert_kill_changes_nothing(place, "recipe_trainer", kill_at=15)
+def test_transformers_trainer_resumes_when_killed_during_save(place: Place, under_torchrun: dict[str, Outcome]) -> None:
+    actual = run_with_kill(place, "recipe_trainer", under_torchrun["recipe_trainer"], kill_at=15)
     assert actual.shown.count("RESUMED from actual-checkpoints/checkpoint-10") == 2, actual.shown
 
 
-@pytest.mark.slow
-def test_lightning_trainer_resumes_when_killed_during_save(place: Place) -> None:
-    actual = assert_kill_changes_nothing(place, "recipe_lightning", kill_at=24)
+def test_lightning_trainer_resumes_when_killed_during_save(place: Place, under_torchrun: dict[str, Outcome]) -> None:
+    actual = run_with_kill(place, "recipe_lightning", under_torchrun["recipe_lightning"], kill_at=24)
     assert "RESUMED at step 16" in actual.shown, actual.shown

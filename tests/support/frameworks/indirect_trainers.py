@@ -1,4 +1,4 @@
-"""Trainers that are come by in other ways than `from lightning import Trainer`; says of each what became of it."""
+"""Creates Trainers without importing them by name, and prints the outcome of training with each."""
 
 import importlib
 
@@ -7,16 +7,16 @@ from torch.utils.data import DataLoader
 
 
 def by_name(path):
-    """As hydra and LightningCLI do."""
+    """Look up a class as Hydra and LightningCLI do."""
     module, _, name = path.rpartition(".")
     return getattr(importlib.import_module(module), name)
 
 
-def tell(name, train):
+def report(name, train):
     try:
         print(f"{name}: {train()}")
     except Exception as error:  # noqa: BLE001
-        print(f"{name}: {error}")
+        print(f"{name}: {type(error).__name__}")
 
 
 def fit(package):
@@ -64,9 +64,9 @@ def own_loop():
     Own(torch.nn.Linear(2, 1), by_name("transformers.TrainingArguments")("out", use_cpu=True)).train()
 
 
-tell("older name", lambda: fit("pytorch_lightning"))
-tell("fabric", lambda: by_name("lightning.Fabric")(accelerator="cpu").backward(torch.ones(())))
-tell("accelerate", lambda: by_name("accelerate.Accelerator")(cpu=True).backward(torch.ones(())))
-tell("lightning", lambda: fit("lightning.pytorch"))
-tell("transformers", train)
-tell("own loop", own_loop)
+report("older name", lambda: fit("pytorch_lightning"))
+report("fabric", lambda: by_name("lightning.Fabric")(accelerator="cpu").backward(torch.ones(())))
+report("accelerate", lambda: by_name("accelerate.Accelerator")(cpu=True).backward(torch.ones(())))
+report("lightning", lambda: fit("lightning.pytorch"))
+report("transformers", train)
+report("own loop", own_loop)

@@ -1,7 +1,14 @@
-"""A script with a LightningModule, as people write it: `lightning_script.py FOLDER EPOCHS PAUSE`."""
+"""A typical script for the Lightning Trainer: `lightning_script.py DIRECTORY`.
 
+With DIE_DURING_SAVE, the main process dies once while it writes the second checkpoint, and training is slow until its
+replacement has joined.
+"""
+
+import os
+import signal
 import sys
 import time
+from pathlib import Path
 
 import lightning
 import torch
@@ -13,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from reknit.lightning import Trainer
 
-folder, epochs, pause = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+folder, epochs, died = sys.argv[1], 12, Path("died")
 
 
 class Module(lightning.LightningModule):
@@ -37,6 +44,8 @@ class Module(lightning.LightningModule):
         self.history, self._scale = state["history"], state["scale"]
 
     def training_step(self, batch, batch_idx):
+        if died.exists() and self.trainer.fit_loop.epoch_loop.ring.size < 2:
+            time.sleep(0.75)
         logits = self.layers(batch[0])
         loss = torch.nn.functional.cross_entropy(logits, batch[1])
         self.right(logits, batch[1])
@@ -46,7 +55,12 @@ class Module(lightning.LightningModule):
 
     def on_train_batch_end(self, *_):
         self._scale[0] *= 0.999
-        time.sleep(pause)
+
+    def on_save_checkpoint(self, _):
+        is_due = "DIE_DURING_SAVE" in os.environ and self.current_epoch == 1 and not died.exists()
+        if is_due and self.trainer.is_global_zero:
+            died.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
 
     def on_train_epoch_end(self):
         self.history.append({name: float(value) for name, value in self.trainer.callback_metrics.items()})
@@ -77,7 +91,7 @@ lightning.seed_everything(0, verbose=False)
 x = torch.randn(62, 8)
 data = TensorDataset(x, (x.sum(1) > 0).long())
 average = Average()
-best = ModelCheckpoint(monitor="val_loss", save_top_k=2)
+best = ModelCheckpoint(folder, "{epoch}", monitor="val_loss", save_top_k=-1)
 trainer = Trainer(
     max_epochs=epochs,
     accumulate_grad_batches=4,
@@ -89,11 +103,12 @@ trainer = Trainer(
 )
 module = Module()
 trainer.fit(module, DataLoader(data, batch_size=4, shuffle=True), DataLoader(data, batch_size=16))
+print("RESULT finished", flush=True)
 if trainer.is_global_zero:
-    told = {
+    results = {
         "model": module.layers.state_dict(),
         "average": average.model.state_dict(),
         "history": dict(enumerate(module.history)),
         "best": float(best.best_model_score),
     }
-    torch.save(told, f"{folder}/end")
+    torch.save(results, f"{folder}/end")

@@ -1,7 +1,14 @@
-"""A script with a Trainer, as people write it: `transformers_script.py FOLDER EPOCHS PAUSE`."""
+"""A typical script for the transformers Trainer: `transformers_script.py DIRECTORY`.
 
+With DIE_DURING_SAVE, the main process dies once while it writes the second checkpoint, and training is slow until its
+replacement has joined.
+"""
+
+import os
+import signal
 import sys
 import time
+from pathlib import Path
 
 import torch
 import transformers
@@ -9,13 +16,13 @@ from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArgumen
 
 from reknit.transformers import Trainer
 
-folder, epochs, pause = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
-chance = torch.Generator().manual_seed(1)
-texts = [torch.randint(0, 32, (6 + number % 7,), generator=chance) for number in range(61)]
+folder, epochs, died = sys.argv[1], 12, Path("died")
+generator = torch.Generator().manual_seed(1)
+texts = [torch.randint(0, 32, (6 + number % 7,), generator=generator) for number in range(61)]
 
 
 class Counts(TrainerCallback):
-    """Keeps something of its own, and an average of the weights."""
+    """Counts the steps and keeps an average of the weights."""
 
     def __init__(self):
         self.steps, self.average, self.log = 0, None, None
@@ -32,7 +39,7 @@ class Counts(TrainerCallback):
             model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn()
         )
         if state.is_world_process_zero:
-            self.log = open(f"{folder}/log", "a")  # noqa: PTH123, SIM115 - as people do
+            self.log = open(f"{folder}/log", "a")  # noqa: PTH123, SIM115 - Users' callbacks do this.
 
     def on_step_end(self, args, state, control, model=None, **_):
         self.steps += 1
@@ -40,7 +47,19 @@ class Counts(TrainerCallback):
         if state.is_world_process_zero:
             self.log.write(f"{self.steps}\n")
             self.log.flush()
-        time.sleep(pause)
+
+
+class Model(transformers.GPT2LMHeadModel):
+    def save_pretrained(self, path, *args, **options):
+        if "DIE_DURING_SAVE" in os.environ and path.endswith("-8") and not died.exists():
+            died.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        super().save_pretrained(path, *args, **options)
+
+
+def wait_for_replacement(module, _inputs):
+    if module.training and died.exists() and trainer.ring.size < 2:
+        time.sleep(0.75)
 
 
 def padded(many):
@@ -60,7 +79,6 @@ args = TrainingArguments(
     learning_rate=1e-3,
     eval_strategy="epoch",
     save_strategy="epoch",
-    save_total_limit=2,
     load_best_model_at_end=True,
     remove_unused_columns=False,
     report_to="none",
@@ -68,17 +86,21 @@ args = TrainingArguments(
 )
 counts = Counts()
 trainer = Trainer(
-    model=transformers.GPT2LMHeadModel(config),
+    model=Model(config),
     args=args,
     data_collator=padded,
     train_dataset=texts,
     eval_dataset=texts[:9],
     callbacks=[counts, EarlyStoppingCallback(100)],
 )
+trainer.model.register_forward_pre_hook(wait_for_replacement)
 trainer.train()
+trainer.save_model(f"{folder}/final")
+assert Path(folder, "final", "model.safetensors").exists()  # All workers wait for the main process.
+print("RESULT finished", flush=True)
 if trainer.is_world_process_zero():
     average = counts.average.state_dict()
-    history = [row.get("eval_loss") for row in trainer.state.log_history]
+    history = [row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row]
     torch.save(
         {"model": trainer.model.state_dict(), "average": average, "log": history, "steps": counts.steps},
         f"{folder}/end",

@@ -4,7 +4,6 @@ import torch
 import torch.nn.functional as F
 from accelerate import Accelerator, DataLoaderConfiguration
 from accelerate.utils import set_seed
-from fault_injection import kill_if_requested
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -39,7 +38,6 @@ for epoch in range(first_epoch, 3):
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
-        kill_if_requested()
         step += 1
         if step % 25 == 0:
             accelerator.save_state(f"{OUT}/step-{step:04d}")

@@ -49,4 +49,5 @@ with pytest.raises(UsageError, match="Adasum"):
     hvd.DistributedOptimizer(sgd, op=hvd.Adasum)
 with pytest.raises(UsageError, match="closure"):
     optimizer.step(lambda: 0.0)
+print("RESULT passed")
 hvd.shutdown()

@@ -42,7 +42,7 @@ class Classifier(L.LightningModule):
 
 OUT = os.environ.get("OUT", "out")
 L.seed_everything(0)
-parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 3}
+parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 2}
 model = Classifier()
 checkpoints = ModelCheckpoint(OUT, filename="{step}", monitor="val_loss", save_top_k=2, save_last=True)
 trainer = L.Trainer(accelerator="cpu", max_epochs=3, val_check_interval=0.25, num_sanity_val_steps=0, callbacks=[checkpoints],

@@ -31,7 +31,7 @@ class Classifier(L.LightningModule):
 
 OUT = os.environ.get("OUT", "out")
 L.seed_everything(0)
-parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 3}
+parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 2}
 model = Classifier()
 swa = StochasticWeightAveraging(swa_lrs=0.02, swa_epoch_start=3, annealing_epochs=2, device="cpu")
 trainer = L.Trainer(accelerator="cpu", max_epochs=6, callbacks=[swa], default_root_dir=OUT, log_every_n_steps=10,

@@ -1,4 +1,4 @@
-"""The script spawns three ranks itself, and each rank has two DataLoader workers. It needs no launcher."""
+"""The script spawns two ranks itself, and each rank has a DataLoader worker. It needs no launcher."""
 import hashlib, os
 import torch
 import torch.distributed as dist
@@ -29,7 +29,7 @@ def train(rank, world, data):
     torch.set_num_threads(1)
     torch.manual_seed(0)
     sampler = DistributedSampler(data, num_replicas=world, rank=rank)
-    loader = DataLoader(data, batch_size=8, sampler=sampler, num_workers=2, persistent_workers=True)
+    loader = DataLoader(data, batch_size=8, sampler=sampler, num_workers=1, persistent_workers=True)
     model = DDP(nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     for epoch in range(3):
@@ -44,5 +44,5 @@ def train(rank, world, data):
     dist.destroy_process_group()
 
 if __name__ == "__main__":
-    mp.spawn(train, args=(3, Rows(960)), nprocs=3)
+    mp.spawn(train, args=(2, Rows(960)), nprocs=2)
     print("PARENT done")

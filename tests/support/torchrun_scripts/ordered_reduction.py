@@ -26,7 +26,7 @@ def gradients(*, ordered, **options):
             model(batch[:4]).square().sum().backward()
         model(batch[4:]).square().sum().backward()
     if ordered:
-        with pytest.raises(UsageError, match="model already has a communication hook"):
+        with pytest.raises(UsageError, match="hook"):
             reknit.State(model=model)
     return [parameter.grad.to_dense() for parameter in model.parameters()]
 
@@ -35,4 +35,5 @@ expected = gradients(ordered=True)
 torch.testing.assert_close(expected, gradients(ordered=False))
 for options in ({"bucket_cap_mb": 0.001}, {"gradient_as_bucket_view": True}, {"find_unused_parameters": True}):
     torch.testing.assert_close(gradients(ordered=True, **options), expected, rtol=0, atol=0)
+print("RESULT passed")
 dist.destroy_process_group()

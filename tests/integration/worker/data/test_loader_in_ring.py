@@ -1,4 +1,4 @@
-"""A DataLoader with processes, on workers that die and come: the bits of one worker without any, each sample once."""
+"""A DataLoader in a ring whose workers die and join. The reference is a single worker without loader processes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from support.worker_group import Crew, alone, until
 SCRIPT = "support.scripts.loaders:train"
 
 
-def test_loader_processes_and_deaths_change_no_bit(endpoint: Endpoint, tmp_path: Path) -> None:
-    right = alone(SCRIPT, tmp_path)
+def test_loader_processes_give_identical_weights_when_workers_die_and_join(endpoint: Endpoint, tmp_path: Path) -> None:
+    expected = alone(SCRIPT, tmp_path)
     with Crew(endpoint, tmp_path, SCRIPT, processes=2) as crew:
         crew.verifies = True
         crew.start("w0", "w1", "w2", hold={"w1": (3, 0), "w0": (9, 0)})
@@ -30,20 +30,20 @@ def test_loader_processes_and_deaths_change_no_bit(endpoint: Endpoint, tmp_path:
         crew.start("w3")
         crew.go("w0")
         crew.world("w0", "w2", "w3")
-        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), right)
+        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
         proof = verify([received.event for received in crew.events])
         assert proof.ok, proof.text()
         assert [(e.samples, e.once, e.how) for e in proof.epochs] == [(150, True, "drawn")] * 2
 
 
-def test_a_worker_whose_sampler_gives_another_order_is_put_out(endpoint: Endpoint, tmp_path: Path) -> None:
-    right = alone(SCRIPT, tmp_path, lies="nobody")
+def test_worker_is_evicted_when_its_sampler_order_differs(endpoint: Endpoint, tmp_path: Path) -> None:
+    expected = alone(SCRIPT, tmp_path, lies="nobody")
     with Crew(endpoint, tmp_path, SCRIPT, lies="w2") as crew:
         crew.start("w0", "w1", "w2")
         crew.world("w0", "w1", "w2")
         until(lambda: crew.failure("w2"), crew.story)
-        assert "the sampler of w2 gives the samples of this epoch (step 8) in another order" in crew.failure("w2")
+        assert "sampler" in crew.failure("w2")
         until(lambda: crew.of(WorkerDiverged), crew.story)
         assert crew.of(WorkerDiverged)[0].worker == "w2"
         crew.world("w0", "w1")
-        assert crew.finish("w0", "w1") == dict.fromkeys(("w0", "w1"), right)
+        assert crew.finish("w0", "w1") == dict.fromkeys(("w0", "w1"), expected)

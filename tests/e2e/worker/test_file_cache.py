@@ -1,4 +1,4 @@
-"""A whole job whose data are far away: a node is killed, and the others have what it had."""
+"""A job that reads its samples from remote storage with `reknit.open`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from support.runs.step_notes import SCRIPT, STEPS_AN_EPOCH
 from support.servers.file_source import Source
 
 DATA = "data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))"
-FAR = '''
+REMOTE = '''
 
-class Far(torch.utils.data.Dataset):
+class Remote(torch.utils.data.Dataset):
     """The same samples, each in a file of its own."""
 
     def __len__(self):
@@ -27,13 +27,13 @@ class Far(torch.utils.data.Dataset):
             return torch.load(file)
 
 
-data = Far()
+data = Remote()
 '''
 
 
-@pytest.mark.slow
-def test_a_lost_nodes_files_are_read_from_the_other_nodes(place: Place, tmp_path: Path) -> None:
-    folder = tmp_path / "kept"
+@pytest.mark.timeout(600)
+def test_files_of_lost_node_are_read_from_other_nodes(place: Place, tmp_path: Path) -> None:
+    folder = tmp_path / "samples"
     folder.mkdir()
     torch.manual_seed(0)
     x, y = torch.randn(499, 16), torch.randint(0, 4, (499,))
@@ -42,11 +42,11 @@ def test_a_lost_nodes_files_are_read_from_the_other_nodes(place: Place, tmp_path
     source = Source(folder)
     try:
         assert DATA in SCRIPT
-        job = Job(place, "far", script=SCRIPT.replace(DATA, DATA + FAR))
+        job = Job(place, "remote", script=SCRIPT.replace(DATA, DATA + REMOTE))
         job.up()
         for name in "abc":
             env = {"SOURCE": source.url, "REKNIT_DATA_DIR": str(tmp_path / f"disk-{name}")}
-            job.node(name, "--nnodes", "2:3", env=env)
+            job.node(name, "--ring", "--nnodes", "2:3", "--last-call", "60", env=env)
         job.until_trains({"a-0", "b-0", "c-0"})
         job.go()
         until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_AN_EPOCH, "two epochs", PATIENCE)
@@ -54,8 +54,8 @@ def test_a_lost_nodes_files_are_read_from_the_other_nodes(place: Place, tmp_path
         read = source.total
         job.kill_node("c")
         killed_at = max(s.step for s in job.steps())
-        until(lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_AN_EPOCH, "three more", PATIENCE)
-        assert source.total == read, "all was at hand"
+        until(lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_AN_EPOCH, "three more epochs", PATIENCE)
+        assert source.total == read, "files were read from the source again"
         job.stop()
         job.check()
     finally:

@@ -1,4 +1,4 @@
-"""What a platform's probes are told."""
+"""Responses to a platform's liveness and readiness probes."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ MEMBER = Place("n-0", phase="alive", registered=True, member=True)
         ("draining", MEMBER, 503),
     ],
 )
-def test_a_node_is_ready_while_a_worker_of_it_takes_part(mode: Mode, place: Place, status: int) -> None:
+def test_node_is_ready_when_one_of_its_workers_participates(mode: Mode, place: Place, status: int) -> None:
     state = State("n", "j", "r", 30.0, 30.0, (place,), mode=mode)
     assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [status, 200, 404]

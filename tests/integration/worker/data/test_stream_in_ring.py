@@ -1,4 +1,4 @@
-"""A stream on workers that die and come: the bits of one worker, and its end where nobody knew it would be."""
+"""A stream of unknown length in a ring whose workers die and join. The reference is a single worker."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ SCRIPT = "support.scripts.streams:train"
 
 
 @pytest.mark.parametrize("processes", [0, 2])
-def test_a_stream_goes_on_where_a_dead_worker_was(endpoint: Endpoint, tmp_path: Path, processes: int) -> None:
-    right = alone(SCRIPT, tmp_path)
-    assert right["ends"] == [[45, 1]]  # 91 rows, files 0 and 4, are 23 micro-batches
+def test_stream_gives_identical_weights_when_workers_die_and_join(
+    endpoint: Endpoint, tmp_path: Path, processes: int
+) -> None:
+    expected = alone(SCRIPT, tmp_path)
+    assert expected["ends"] == [[45, 1]]  # 91 rows, files 0 and 4, are 23 micro-batches
     with Crew(endpoint, tmp_path, SCRIPT, processes=processes) as crew:
         crew.verifies = True
         crew.start("w0", "w1", "w2", hold={"w1": (20, 0), "w0": (30, 0)})
@@ -29,7 +31,7 @@ def test_a_stream_goes_on_where_a_dead_worker_was(endpoint: Endpoint, tmp_path: 
         crew.start("w3")
         crew.go("w0")
         crew.world("w0", "w2", "w3")
-        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), right)
+        assert crew.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
         assert {event.step for event in crew.of(WorkerFinished)} == {46}
         proof = verify([received.event for received in crew.events])
         assert proof.ok, proof.text()

@@ -1,6 +1,6 @@
-"""Training with `reknit.State`: `state_training.py KIND`, where KIND is ema, gan, contrastive or fsdp.
+"""Training with `reknit.State`: a DDP or FSDP2 model, an adversarial critic, and an EMA that only rank 0 updates.
 
-Options come from the environment. FAULTS lists `rank:step:action` items, separated by commas. Each happens once, at
+Options come from the environment. FSDP shards the model. FAULTS lists `rank:step:action` items, separated by commas. Each happens once, at
 the end of that step. The action `kill` kills the rank, and `pause` holds it until the file `continue-STEP` exists.
 Each rank appends its steps to `steps-RANK.jsonl`, and rank 0 prints a line that starts with RESULT.
 """
@@ -10,7 +10,6 @@ import json
 import os
 import random
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -21,20 +20,20 @@ import torch.distributed.nn
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 import reknit
 
-kind, option = sys.argv[1], os.environ.get
+option = os.environ.get
+sharded = bool(option("FSDP"))
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 
 
 class Augmented(Dataset):
-    def __init__(self, noise):
+    def __init__(self):
         generator = torch.Generator().manual_seed(0)
         self.x, self.y = torch.randn(2, int(option("SAMPLES", "96")), 16, generator=generator)
-        self.noise = noise
 
     def __len__(self):
         return len(self.x)
@@ -42,32 +41,8 @@ class Augmented(Dataset):
     def __getitem__(self, index):
         with Path(f"loaded-{rank}").open("a") as loaded:
             print(index, file=loaded)
-        noise = torch.randn(16) + random.random() + np.random.rand() if self.noise else 0
+        noise = torch.randn(16) + random.random() + np.random.rand()
         return index, self.x[index] + 0.1 * noise, self.y[index]
-
-
-class Stream(IterableDataset):
-    def __iter__(self):
-        data = Augmented(noise=False)
-        order = list(range(rank, len(data), dist.get_world_size()))
-        random.Random(1).shuffle(order)
-        return (data[index] for index in order)
-
-
-def make_loader(name):
-    data = Augmented(noise=True)
-    if name == "stateful":
-        from torchdata.stateful_dataloader import StatefulDataLoader
-
-        return StatefulDataLoader(data, 12, shuffle=True)
-    return {
-        "sampler": lambda: DataLoader(data, 4, sampler=DistributedSampler(data)),
-        "shuffle": lambda: DataLoader(data, 12, shuffle=True),
-        "generator": lambda: DataLoader(data, 12, shuffle=True, generator=torch.Generator().manual_seed(rank)),
-        "workers": lambda: DataLoader(data, 12, shuffle=True, num_workers=2),
-        "persistent": lambda: DataLoader(data, 12, num_workers=1, persistent_workers=True),
-        "stream": lambda: DataLoader(Stream(), 4),
-    }[name]()
 
 
 def inject_faults(step):
@@ -93,7 +68,7 @@ model = nn.Sequential(
 )
 critic = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 1)))
 ema = torch.optim.swa_utils.AveragedModel(model)
-if kind == "fsdp":
+if sharded:
     from torch.distributed.fsdp import fully_shard
 
     model = fully_shard(model)
@@ -102,10 +77,11 @@ else:
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 critic_optimizer = torch.optim.AdamW(critic.parameters(), 1e-3)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-loader = make_loader(option("LOADER", "sampler"))
+data = Augmented()
+loader = DataLoader(data, 4, sampler=DistributedSampler(data))
 for seed in (torch.manual_seed, random.seed, np.random.seed):
     seed(1 + rank)
-history, undeclared = [], 0
+history = []
 
 state = reknit.State(
     model=model,
@@ -123,28 +99,24 @@ state = reknit.State(
 )
 for epoch in state.loop(range(int(option("EPOCHS", "3")))):
     state.epochs += 1
-    if isinstance(loader.sampler, DistributedSampler):
-        loader.sampler.set_epoch(state.epochs)
+    loader.sampler.set_epoch(state.epochs)
     for indices, x, y in state.loop(loader):
         output = model(x)
-        if kind == "gan":
-            critic_optimizer.zero_grad()
-            scores = critic(torch.cat([y, output.detach()]))
-            (F.softplus(-scores[: len(y)]) + F.softplus(scores[len(y) :])).mean().backward()
-            critic_optimizer.step()
-            loss = F.softplus(-critic.module(output)).mean()
-        elif kind == "contrastive":
+        critic_optimizer.zero_grad()
+        scores = critic(torch.cat([y, output.detach()]))
+        (F.softplus(-scores[: len(y)]) + F.softplus(scores[len(y) :])).mean().backward()
+        critic_optimizer.step()
+        loss = F.mse_loss(output, y)
+        if not sharded:
             logits = y @ torch.cat(torch.distributed.nn.all_gather(output)).T
-            loss = F.cross_entropy(logits, torch.arange(len(y)) + rank * len(y))
-        else:
-            loss = F.mse_loss(output, y)
-        undeclared += bool(option("UNDECLARED"))
-        (loss * (1 + undeclared)).backward()
+            contrastive = F.cross_entropy(logits, torch.arange(len(y)) + rank * len(y))
+            loss = loss + contrastive + F.softplus(-critic.module(output)).mean()
+        loss.backward()
         state.step += 1
         if state.step % int(option("ACCUMULATE", "1")) == 0:
             optimizer.step()
             optimizer.zero_grad()
-        if kind == "ema" and state.step % 5 == 0 and rank == 0:
+        if not sharded and state.step % 5 == 0 and rank == 0:
             ema.update_parameters(model.module)
         state.loss_sum += loss.item()  # Differs between ranks.
         with Path(f"steps-{rank}.jsonl").open("a") as steps:

@@ -1,1 +1,0 @@
-from support.fixtures.agent import endpoint, make_agent  # noqa: F401

@@ -1,1 +1,0 @@
-from support.fixtures.worker import endpoint, one_thread  # noqa: F401

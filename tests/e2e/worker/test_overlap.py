@@ -1,0 +1,62 @@
+"""A job that overlaps backward and reduction has the weights of a run without a launcher."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.job_events import JobEvents
+from support.launchers import Place
+from support.ring_jobs import JOB, finish, run_alone, start_ring
+
+pytestmark = pytest.mark.timeout(600)
+
+SCRIPT = """
+import os
+import signal
+
+import torch
+import xxhash
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import reknit
+
+torch.manual_seed(0)
+W = 256
+data = TensorDataset(torch.randn(390, W), torch.randint(10, (390,)))
+layers = [nn.Linear(W, W), nn.BatchNorm1d(W), nn.ReLU(), nn.Dropout(0.2)]
+for _ in range(4):
+    layers += [nn.Linear(W, W), nn.ReLU()]
+model = nn.Sequential(*layers, nn.Linear(W, 10))
+optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
+
+
+def die(_gradient):
+    open("died", "w").close()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(data, micro_batch=8, slots=4, epochs=2, seed=0):
+        for x, y in step:
+            hidden = model[:6](x)
+            if ring.id == "n-1" and step.index >= 14 and not os.path.exists("died"):
+                hidden.register_hook(die)  # The gradients of the later layers are already being reduced.
+            step.backward(nn.functional.cross_entropy(model[6:](hidden), y))
+            if step.index == 20:
+                model[-1].weight.grad.data.mul_(0.5)  # This does not change the tensor's version counter.
+        optimizer.step()
+    digest = xxhash.xxh3_64_hexdigest(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values()))
+    print("RESULT", digest, flush=True)
+"""
+
+
+def test_overlap_matches_plain_run_when_worker_dies_in_backward_and_script_changes_gradient(place: Place) -> None:
+    script = place.script("train.py", SCRIPT)
+    node = start_ring(place, 3, "--overlap", script)
+    assert finish(node) == run_alone(place, script)
+    assert JobEvents(place, JOB).of("worker.exited", worker="n-1", code=-9)
+    # Only a worker that had copied the gradient during backward can notice the change.
+    assert "model.12.weight" in node.shown
+    assert place.json("ledger", "verify", "--job", JOB)["ok"]

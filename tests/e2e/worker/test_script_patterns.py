@@ -1,0 +1,146 @@
+"""Patterns that have caused bugs in other trainers. The reference is the same script without a launcher."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.job_events import JobEvents
+from support.launchers import Place
+from support.ring_jobs import JOB, finish, run_alone, start_ring
+
+pytestmark = pytest.mark.timeout(600)
+
+PREAMBLE = """
+import hashlib, os, pathlib, random, signal, sys, time
+import numpy as np, torch, torch.nn.functional as F
+from torch import nn
+import reknit
+
+X = torch.randn(240, 8, generator=torch.Generator().manual_seed(0))
+
+def digest(model):
+    return hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in model.parameters())).hexdigest()
+"""
+
+# https://github.com/albumentations-team/albumentations/issues/2332: the dataset has its own random generator.
+# https://github.com/sktime/pytorch-forecasting/issues/2293: classes are numbered in the order of a set.
+# https://github.com/huggingface/transformers/issues/28544: a counter for early stopping must survive a failure.
+# https://github.com/NVIDIA-NeMo/Speech/issues/4300: all processes prepare the data.
+# https://github.com/Lightning-AI/pytorch-lightning/pull/5629: each process names the output directory differently.
+# https://github.com/mosaicml/composer/issues/51: a thread pool is never shut down.
+CLASSIFIER = """
+from concurrent.futures import ThreadPoolExecutor
+import loss_scale
+
+words = "red green blue cyan pink gold grey".split()
+classes = {word: number for number, word in enumerate(set(words))}
+
+class Noisy:
+    def __init__(self, rows):
+        self.rows, self.generator = rows, np.random.default_rng(0)
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, i):
+        return self.rows[i] + torch.from_numpy(self.generator.standard_normal(8)).float(), classes[words[i % 7]]
+
+torch.manual_seed(0)
+model, pool = nn.Linear(8, 7), ThreadPoolExecutor(2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with reknit.join() as ring:
+    out = pathlib.Path("runs", ring.run)
+    with ring.once("rows") as mine:
+        if mine:
+            out.mkdir(parents=True)
+            torch.save(X, out / "rows.pt")
+    values = reknit.Values(best=float("inf"), bad_epochs=0)
+    ring.track(model=model, optimizer=optimizer, values=values)
+    for step in ring.steps(Noisy(torch.load(out / "rows.pt")), micro_batch=10, slots=4, epochs=40, seed=0):
+        for x, y in step:
+            if step.index >= 20 and ring.id == "n-2" and not os.path.exists("died"):
+                pathlib.Path("died").touch()
+                pathlib.Path("loss_scale.py").write_text("value = 3.0")
+                pathlib.Path(__file__).write_text("def (")
+                os.kill(os.getpid(), signal.SIGKILL)
+            if ring.size == 2:
+                time.sleep(0.5)  # Leaves the replacement two minutes to join.
+            step.backward(F.cross_entropy(model(x), y) * loss_scale.value)
+        optimizer.step()
+        pool.submit((out / f"log-{os.getpid()}").write_text, str(step.loss))
+        if step.ends_epoch:
+            metric = max(0.5, 2 - 0.1 * step.epoch)
+            values.bad_epochs = 0 if metric < values.best else values.bad_epochs + 1
+            values.best = min(metric, values.best)
+            if values.bad_epochs == 8:
+                break
+    print("RESULT", digest(model), step.index, flush=True)
+"""
+
+# https://github.com/deepspeedai/DeepSpeed/issues/399: two models have separate losses.
+COMPILED_GAN = """
+def loss(scores, target):
+    return F.binary_cross_entropy_with_logits(scores, torch.full_like(scores, target))
+
+torch.manual_seed(0)
+G = torch.compile(nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 8)), backend="aot_eager")
+D = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 1))
+g_optimizer, d_optimizer = (torch.optim.Adam(model.parameters(), lr=1e-3) for model in (G, D))
+with reknit.join() as ring:
+    ring.track(G=G, D=D, g_optimizer=g_optimizer, d_optimizer=d_optimizer)
+    for step in ring.steps(X, micro_batch=10, slots=4, epochs=2, seed=0):
+        for real in step:
+            fake = G(torch.randn(len(real), 4))
+            step.backward(loss(D(real), 1.0) + loss(D(fake.detach()), 0.0), inputs=list(D.parameters()))
+            gradients = [p.grad.clone() for p in D.parameters()]
+            step.backward(loss(D(fake), 1.0), inputs=list(G.parameters()))
+            assert all(torch.equal(p.grad, gradient) for p, gradient in zip(D.parameters(), gradients))
+        g_optimizer.step()
+        d_optimizer.step()
+    print("RESULT", digest(G), digest(D), flush=True)
+"""
+
+UNSEEDED = """
+def draw():
+    return f"{random.random()} {np.random.rand()} {float(torch.rand(()))}"
+
+first = draw()
+model = nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with reknit.join() as ring:
+    print("RESULT start", ring.job, ring.run, first, flush=True)
+    ring.track(model=model, optimizer=optimizer)
+    for step in ring.steps(X, micro_batch=10, slots=4, epochs=int(sys.argv[1])):
+        before = draw()
+        for x in step:
+            step.backward(model(x).square().mean())
+        optimizer.step()
+        print("RESULT step", step.index, before, draw(), flush=True)
+"""
+
+
+def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(place: Place) -> None:
+    """The replacement runs the sources as they were when the run started."""
+    place.script("loss_scale.py", "value = 1.0")
+    script = place.script("train.py", PREAMBLE + CLASSIFIER)
+    expected = run_alone(place, script)
+    assert finish(start_ring(place, 3, script)) == expected
+    assert len(list((place.folder / "runs").iterdir())) == 2, "each run should have one directory"
+    events = JobEvents(place, JOB)
+    assert events.of("worker.caught_up", worker="n-2")
+    for kind in ("worker.failed", "worker.diverged", "world.refused", "job.inexact"):
+        assert not events.of(kind)
+    place.nothing_left()
+
+
+def test_compiled_gan_matches_plain_run(place: Place) -> None:
+    script = place.script("train.py", PREAMBLE + COMPILED_GAN)
+    assert finish(start_ring(place, 2, script)) == run_alone(place, script)
+
+
+def test_run_name_and_unseeded_draws_are_equal_on_all_workers_and_after_resume(place: Place) -> None:
+    script = place.script("train.py", PREAMBLE + UNSEEDED)
+    printed = finish(start_ring(place, 2, "--checkpoint-every-steps", "5", script, "2"))
+    printed |= finish(start_ring(place, 2, "--resume", "latest", script, "3"))
+    assert sum(line.startswith("start") for line in printed) == 1, printed
+    assert sum(line.startswith("step") for line in printed) == 18, sorted(printed)

@@ -1,0 +1,39 @@
+"""Runs a ring mode script as a job, and as a plain Python process for reference."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from support.launchers import Command, Place
+
+JOB = "j"
+TIMEOUT = 240.0  # Only reached if a test fails.
+
+
+def start_ring(place: Place, workers: int, *args: str | Path, node: str = "n", **variables: str) -> Command:
+    """Start a node of the job. `args` are further flags, the script and its arguments."""
+    flags = ["--ring", "--job", JOB, "--node", node, "--nproc-per-node", str(workers)]
+    return place.start("run", *flags, *map(str, args), env=place.env | variables)
+
+
+def results(output: str) -> set[str]:
+    """Return the distinct results that the processes have printed after the word RESULT."""
+    return {line.partition("RESULT ")[2].strip() for line in output.splitlines() if "RESULT " in line}
+
+
+def run_alone(place: Place, *args: str | Path) -> set[str]:
+    """Run a script without a launcher, and return its results."""
+    env = place.env | {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+    command = [sys.executable, *map(str, args)]
+    done = subprocess.run(command, cwd=place.folder, env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert results(done.stdout), done.stdout
+    return results(done.stdout)
+
+
+def finish(node: Command, code: int = 0) -> set[str]:
+    """Wait for a node, check its exit code, and return the results of its workers."""
+    assert node.wait(TIMEOUT) == code, node.shown
+    return results("\n".join(node.out))
