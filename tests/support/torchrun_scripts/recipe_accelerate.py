@@ -2,13 +2,14 @@
 import os
 import torch
 import torch.nn.functional as F
-from accelerate import Accelerator
+from accelerate import Accelerator, DataLoaderConfiguration
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 import reknit
 from fault_injection import kill_if_requested
 
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3)
+config = DataLoaderConfiguration(use_seedable_sampler=bool(os.environ.get("SEEDABLE")))
+accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3, dataloader_config=config)
 torch.manual_seed(0)
 loader = DataLoader(TensorDataset(torch.randn(128, 16), torch.randn(128, 4)), 8, shuffle=True)
 model = nn.Sequential(nn.Linear(16, 32), nn.Dropout(0.2), nn.Tanh(), nn.Linear(32, 4))
