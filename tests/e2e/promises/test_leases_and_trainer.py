@@ -1,0 +1,47 @@
+"""Leased shards and the ring mode Trainer survive the loss of a worker."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.launchers import WITHOUT_TORCH, Place
+from support.promises import workload
+from support.promises.ring_job import TIMEOUT, Json
+
+pytestmark = pytest.mark.timeout(600)
+LEASE_SCRIPT = str(Path(workload.__file__).with_name("lease_script.py"))
+TRAINER_SCRIPT = str(Path(workload.__file__).with_name("trainer_script.py"))
+
+
+def of_kind(rows: list[Json], kind: str) -> list[Json]:
+    return [row["event"] for row in rows if row["event"]["kind"] == kind]
+
+
+def test_lease_processes_every_item_when_a_worker_is_killed(place: Place) -> None:
+    (place.folder / "done").mkdir()
+    place.call("run", "--nproc-per-node", "2", LEASE_SCRIPT, env=place.env | WITHOUT_TORCH, within=TIMEOUT)
+    victim = int((place.folder / "killed").read_text())
+    exit_codes = {event["pid"]: event["code"] for event in of_kind(place.json("events"), "worker.exited")}
+    assert exit_codes[victim] == -signal.SIGKILL
+    assert {int(file.stem) for file in (place.folder / "done").iterdir()} == set(range(20))
+    (lease,) = place.json("shards", "ls")
+    assert (lease["shards"], lease["done"]) == (10, 10)
+
+
+def test_trainer_gives_the_weights_of_a_single_process_when_a_worker_is_killed(place: Place) -> None:
+    env = place.env | {"OMP_NUM_THREADS": "1", "HF_HOME": str(place.folder / "huggingface")}
+    subprocess.run([sys.executable, TRAINER_SCRIPT, "alone"], cwd=place.folder, env=env, check=True, timeout=TIMEOUT)
+    flags = ("--nproc-per-node", "2", "--last-call", "600")
+    place.call("run", *flags, TRAINER_SCRIPT, "ring", env=env | {"KILL": "1"}, within=TIMEOUT)
+
+    rows = place.json("events")
+    assert (place.folder / "killed").exists()
+    assert any(event["step"] == 5 and event["computed_again"] for event in of_kind(rows, "ring.recovered"))
+    assert all(event["step"] == 0 for event in of_kind(rows, "checkpoint.restored"))
+    assert (place.folder / "ring.digest").read_text() == (place.folder / "alone.digest").read_text()
+    assert place.json("ledger", "verify")["ok"]

@@ -1,0 +1,125 @@
+"""Ring mode survives failures of nodes, services and the broker.
+
+All tests share one job on the control plane of ``reknit up``. Node ``a`` has two workers and node ``b`` has one.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+
+import psutil
+import pytest
+
+from support.launchers import kill_control_plane
+from support.promises.ring_job import JOB, WORKER_LOST_ALERT, RingJob, kill, members, ring_job
+
+pytestmark = pytest.mark.timeout(600)
+WORKERS = {"a": 2, "b": 1}
+
+
+def start_node(job: RingJob, node: str) -> None:
+    checkpoints = ("--checkpoint-dir", "checkpoints", "--checkpoint-every-steps", "10")
+    job.start_node(node, "--ring", "--nnodes", "1:2", "--nproc-per-node", str(WORKERS[node]), *checkpoints)
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
+    with ring_job(tmp_path_factory.mktemp("nodes")) as job:
+        job.place.call("up")
+        for node in WORKERS:
+            start_node(job, node)
+        job.follow_events()
+        yield job
+
+
+@pytest.mark.parametrize(
+    ("service", "event", "fields"),
+    [
+        ("membership", "world.changed", {}),
+        ("shards", "shards.planned", {}),
+        ("checkpoint", "checkpoint.committed", {}),
+        ("monitor", "monitor.alert", {"alert": WORKER_LOST_ALERT, "state": "raised"}),
+    ],
+)
+def test_training_continues_when_a_service_is_down(job: RingJob, service: str, event: str, fields: dict) -> None:
+    """The service is frozen first, because its supervisor would restart a killed service immediately."""
+    workers = job.wait_for_ring(3)
+    since = job.mark()
+    (pid,) = job.place.pids(f"reknit.services.{service}")
+    os.kill(pid, signal.SIGSTOP)
+    job.wait_for_steps(workers)
+    os.kill(pid, signal.SIGKILL)
+    job.wait(lambda: set(job.place.pids(f"reknit.services.{service}")) - {pid}, f"a new {service} service")
+
+    # The loss of a worker gives the new instance something to decide, for as long as the replacement is paused.
+    victim, *survivors = workers
+    restarted = job.mark()
+    with job.fault("pause-sync", victim.name):
+        kill(victim.pid)
+        job.wait_for_event(event, restarted, **fields)
+    job.assert_nothing_lost(since, survivors)
+
+
+def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_dies(job: RingJob) -> None:
+    victim, *survivors = job.wait_for_ring(3)
+    since = job.mark()
+    job.stop_following()
+    kill_control_plane(job.place)
+    job.wait(lambda: not job.place.pids("nats-server") + job.place.pids("reknit.services."), "the control plane to end")
+
+    step = job.kill_during_step(victim)
+    job.wait_for_steps(survivors)
+
+    def saved_steps() -> list[int]:
+        manifests = (job.place.folder / "checkpoints" / JOB).glob("step-*/manifest.json")
+        return [int(manifest.parent.name.split("-")[1]) for manifest in manifests]
+
+    job.wait(lambda: max(saved_steps(), default=0) > step, "a checkpoint without the broker")
+
+    job.place.call("up")
+    job.follow_events()
+    assert job.wait_for_event("ring.repaired", since)["without"] == [victim.name]
+    assert victim not in job.wait_for_ring(3)
+    job.assert_nothing_lost(since, survivors)
+
+
+def test_other_node_continues_when_a_forkserver_is_killed(job: RingJob) -> None:
+    *victims, survivor = job.wait_for_ring(3)
+    since = job.mark()
+    forkserver = psutil.Process(victims[-1].pid).parent()
+    assert "reknit forkserver" in " ".join(forkserver.cmdline())
+    kill(forkserver.pid)
+    assert set(job.wait_for_ring(3)) & {*victims, survivor} == {survivor}
+    assert [survivor] in map(members, job.events("world.changed", since))
+    job.assert_nothing_lost(since, [survivor])
+
+
+def test_other_node_continues_when_a_node_is_killed_and_the_node_rejoins(job: RingJob) -> None:
+    *survivors, victim = job.wait_for_ring(3)
+    since = job.mark()
+    with job.paused(victim):
+        job.kill_node(victim.node)
+    assert job.wait_for_ring(2) == survivors
+    job.wait_for_event("monitor.alert", since, alert=WORKER_LOST_ALERT, subject=victim.name, state="raised")
+    start_node(job, victim.node)
+    assert [worker.node for worker in job.wait_for_ring(3)] == ["a", "a", "b"]
+    job.assert_nothing_lost(since, survivors)
+
+
+def test_drained_node_leaves_at_a_step_boundary(job: RingJob) -> None:
+    """The node does not return, so this must be the last test that needs three workers."""
+    *survivors, leaving = job.wait_for_ring(3)
+    since = job.mark()
+    job.call("drain", leaving.node)
+    assert job.wait_for_exit(job.launchers[leaving.node]) == 0
+    assert job.wait_for_ring(2) == survivors
+    assert {world["planned"] for world in job.events("world.changed", since)} == {True}
+    job.assert_nothing_lost(since, survivors)
+
+
+def test_ledger_verifies_after_node_and_service_failures(job: RingJob) -> None:
+    since = job.mark()
+    job.wait_for_event("shards.committed", since)
+    job.assert_ledger_verifies()
