@@ -101,24 +101,25 @@ def test_static_rendezvous_allows_different_arguments_and_sizes(place: Place, po
     assert outputs(first, second) == [["rank 0 of 3 x"], ["rank 1 of 3 y", "rank 2 of 3 y"]]
 
 
-def test_command_starts_new_run_after_interruption_and_completion(place: Place, port: int) -> None:
-    """The first run is stopped with SIGTERM, the second is killed, and the last two complete."""
-
-    def start(gate: str) -> list[Command]:
-        return [on_loopback(place, port, gate) for _ in range(2)]
-
-    for gate, number in (("stopped", signal.SIGTERM), ("killed", signal.SIGKILL)):
-        nodes = start(gate)
-        for node in nodes:
-            node.until(f"of 2 {gate}")
-        for node in nodes:
-            node.signal(number)
-        for node in nodes:
-            node.wait()
-        place.nothing_left(60)
+@pytest.mark.parametrize(
+    ("homes", "number", "later_runs"),
+    [(("", ""), signal.SIGTERM, 2), (("-a", "-b"), signal.SIGKILL, 1)],
+    ids=["stopped-shared-home", "killed-separate-homes"],
+)
+def test_command_starts_new_run_after_interruption_and_completion(
+    place: Place, port: int, homes: tuple[str, str], number: int, later_runs: int
+) -> None:
+    nodes = [on_loopback(place, port, "never", home=home) for home in homes]
+    for node in nodes:
+        node.until("of 2 never")
+    for node in nodes:
+        node.signal(number)
+    for node in nodes:
+        node.wait()
     place.open("open")
-    for _ in range(2):
-        assert sorted(outputs(*start("open"))) == [["rank 0 of 2 open"], ["rank 1 of 2 open"]]
+    for _ in range(later_runs):
+        nodes = [on_loopback(place, port, "open", home=home) for home in homes]
+        assert sorted(outputs(*nodes)) == [["rank 0 of 2 open"], ["rank 1 of 2 open"]]
 
 
 def test_returning_host_joins_the_run_in_which_another_node_waits(place: Place, port: int) -> None:

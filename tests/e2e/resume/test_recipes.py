@@ -12,7 +12,12 @@ pytestmark = pytest.mark.timeout(2 * TIMEOUT)
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {"recipe_accelerate": {}, "recipe_trainer": {}, "recipe_lightning": {}}
+    scripts = {
+        "recipe_trainer": {},  # This is first, because an Accelerator keeps its accumulation settings in a singleton.
+        "recipe_lightning": {},
+        "recipe_accelerate+": {},
+        "recipe_accelerate+seedable": {"SEEDABLE": "seedable"},
+    }
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
 
 
