@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from .worker.data.file_cache.open_file import open as open  # noqa: A004
     from .worker.restart.resume.state import State
     from .worker.state.values import Values
-    from .worker.training.gradient.rounds_per_step import GradientNoise
+    from .worker.training.accumulation_schedule import GradientNoise
     from .worker.training.lease_api import lease
     from .worker.training.ring_api import Ring, join
     from .worker.training.step_api import Step
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "Values", "join", "lease", "load"]
 # not `open`: who imports all of it means the one that is built in
 _HOMES = {
-    "GradientNoise": "reknit.worker.training.gradient.rounds_per_step",
+    "GradientNoise": "reknit.worker.training.accumulation_schedule",
     "join": "reknit.worker.training.ring_api",
     "lease": "reknit.worker.training.lease_api",
     "ShardsFailed": "reknit.runtime.errors",

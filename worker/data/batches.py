@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import functools
-import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-import numpy as np
-import torch
 from torch.utils.data import default_collate
 
 from reknit.events import Content
@@ -19,7 +14,8 @@ from reknit.sampling.drawn_order import Drawn
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import LaneNote
 
-from . import dataset_fingerprint, script_random_generators
+from . import dataset_fingerprint
+from .random_generators import ReachableGenerators, seed_all, seed_each
 
 Collate = Callable[[list[Any]], Any]
 
@@ -35,38 +31,6 @@ def length_of(dataset: Any, call: str = "ring.steps") -> int:
     if samples < 1:
         raise UsageError(f"the dataset given to {call} is empty", hint="check its path and filters")
     return samples
-
-
-def seed_all(seed: int) -> None:
-    """Seed torch, numpy's global generator and `random`, so that no random number depends on who computes the slot."""
-    # `torch.manual_seed` formats the call stack for each kind of device that is not in use: milliseconds, in each step
-    torch.default_generator.manual_seed(seed)
-    if torch.cuda.is_initialized():  # also one that was not visible when the devices were counted
-        torch.cuda.manual_seed_all(seed)
-    elif (seed_devices := _seeds_devices()) is not None:
-        seed_devices(seed)
-    np.random.seed(seed & 0xFFFFFFFF)
-    random.seed(seed)
-
-
-@functools.cache
-def _seeds_devices() -> Callable[[int], object] | None:
-    accelerator = torch.accelerator.current_accelerator()
-    if accelerator is not None and accelerator.type != "cuda":
-        return torch.manual_seed
-    return torch.cuda.manual_seed_all if torch.cuda.device_count() else None
-
-
-@contextmanager
-def random_numbers_kept() -> Iterator[None]:
-    """Afterwards the global generators of torch, numpy and random are as they were."""
-    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
-    try:
-        yield
-    finally:
-        torch.set_rng_state(states[0])
-        np.random.set_state(states[1])
-        random.setstate(states[2])
 
 
 class Fetched(msgspec.Struct, frozen=True):
@@ -128,13 +92,13 @@ class Batches:
 
     def __init__(self, dataset: Any, course: SampleSchedule, collate: Collate | None = None) -> None:
         self.course = course
-        self.dataset, self.collate = dataset, collate
+        self.dataset = dataset
         self._last: tuple[int, int, tuple[int, ...]] = (-1, -1, ())
         self._fetch = Fetch(dataset, collate)
-        self._own = script_random_generators.Own(dataset=dataset, collate=collate)
+        self._own = ReachableGenerators(dataset=dataset, collate=collate)
         self._got = Fetched(None, 0)
         self._fetched = False
-        self.scripts: list[tuple[str, Any]] = []  # generators that the script keeps for itself, seeded likewise
+        self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.declared`.
         # slots of a step that this worker will have, as far as is known
         self.owned: Callable[[int], Sequence[int]] = lambda _step: ()
         self.first_order = 0  # digest of the first epoch's order, if a sampler draws it
@@ -217,7 +181,7 @@ class Batches:
         self._got = self._fetch(self.samples(step, slot))
         if not self._fetched:
             self._fetched = True
-            self._own.look_again()
+            self._own.refresh()
         return self._got.batch
 
     def seed(self, seed: int) -> None:
@@ -233,11 +197,15 @@ class Batches:
         """Seed for what the script does after the last micro-batch (of a further pass): equal on all workers."""
         self.seed_all(slot_seed(self.course.seed, step, self.course.slots + passes))
 
+    def generators(self) -> list[Any]:
+        """Return the generators, other than the global ones, that `seed_all` seeds."""
+        return [*self._own.generators, *(generator for _, generator in self.declared_generators)]
+
     def seed_all(self, seed: int) -> None:
-        """As `seed`, and those that the script keeps in its variables."""
+        """Like `seed`, but also seed the generators that the script has declared."""
         self.seed(seed)
-        if self.scripts:
-            script_random_generators.seed_each(self.scripts, seed)
+        if self.declared_generators:
+            seed_each(self.declared_generators, seed)
 
 
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:

@@ -31,9 +31,10 @@ from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.drawn_order import Batch, Drawn, cut, fit, interleave, of_ranks
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 
-from . import content_digest, script_random_generators
-from .batches import Batches, Collate, Fetch, Fetched, length_of, random_numbers_kept, seed_all
+from . import content_digest
+from .batches import Batches, Collate, Fetch, Fetched, length_of
 from .prefetch import AHEAD, Key, LoaderFetch, Wanted
+from .random_generators import ReachableGenerators, preserve_rng, seed_all
 
 _KEPT = 2
 """Epochs whose order is kept: the present one, and the one before for those that still come to its end."""
@@ -99,7 +100,7 @@ class SamplerOrder:
         if known is not None:
             return known
         # torch's own has a generator for itself
-        with nullcontext() if type(self._sampler) is DistributedSampler and self._size else random_numbers_kept():
+        with nullcontext() if type(self._sampler) is DistributedSampler and self._size else preserve_rng():
             batches = self._stretch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
@@ -131,7 +132,7 @@ class SamplerOrder:
 
     def _goes_on(self) -> bool:
         most = _ENDLESS * self._samples + 1000
-        with random_numbers_kept():
+        with preserve_rng():
             self._seed_all(0)
             given = itertools.islice(_copy(self._sampler), most)
             if self._size is None:
@@ -165,8 +166,8 @@ class SamplerOrder:
         if len(each) < 2 or self._count:
             return
         first, *others = (list(itertools.chain.from_iterable(one)) for one in (each[0], each[1], each[-1]))
-        if all(repr(one) == repr(first) for one in others):  # repeated augmentation does so by its rank, for some V
-            in_vain = len(first) > 1 and not _reads_rank(_with_ranks(self._sampler))
+        if all(repr(one) == repr(first) for one in others):
+            in_vain = len(first) > 1
         else:  # one share, which the rank only shuffles
             share = set(map(repr, first))
             in_vain = _FEW < len(share) == len(first) < self._samples
@@ -175,7 +176,8 @@ class SamplerOrder:
             raise UnsupportedInRingMode(
                 f"{type(self._sampler).__name__} gives the same samples whatever its rank is set to: it has taken its "
                 "share when it was made, and a worker computes the batches of several processes",
-                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does",
+                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does. "
+                "If the ranks have the same samples on purpose, create the sampler with num_replicas=1 and rank=0",
             )
 
     def _seed_for(self, epoch: int) -> int:
@@ -184,7 +186,7 @@ class SamplerOrder:
         return seed
 
     def _gone_through(self, sampler: Any, epoch: int) -> list[Batch]:
-        script_random_generators.Own(sampler=sampler).seed(self._seed_for(epoch))
+        ReachableGenerators(sampler=sampler).seed(self._seed_for(epoch))
         if self._size is None:
             return [list(batch) for batch in sampler]
         return cut(list(sampler), self._size, drop_last=self._drop_last)
@@ -221,11 +223,6 @@ def _in_epoch(sampler: Any, epoch: int) -> Any:
 
 def _with_ranks(sampler: Any) -> Any:
     return next((one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None)
-
-
-def _reads_rank(sampler: Any) -> bool:
-    """True if its `__iter__` names `.rank`."""
-    return "rank" in getattr(getattr(type(sampler).__iter__, "__code__", None), "co_names", ())
 
 
 def _has_length(sampler: Any) -> bool:
@@ -366,7 +363,7 @@ class _Fetch:
     def __init__(self, dataset: Any, convert: Any, collate: Any, whole: bool) -> None:
         self._dataset, self._convert = dataset, convert
         self._fetch = None if whole else Fetch(dataset, collate)
-        self._own = script_random_generators.Own(dataset=dataset, collate=convert)
+        self._own = ReachableGenerators(dataset=dataset, collate=convert)
         self._fetched = False
 
     def __call__(self, wanted: Wanted) -> Fetched:
@@ -378,7 +375,7 @@ class _Fetch:
             found = self._fetch(wanted.items)
         if not self._fetched:
             self._fetched = True
-            self._own.look_again()
+            self._own.refresh()
         return found
 
 

@@ -37,9 +37,10 @@ from reknit.sampling import stream_position
 from reknit.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.sampling.stream_position import Cut, LaneNote, Position
 
-from . import content_digest, script_random_generators
-from .batches import Batches, Collate, Fetch, Fetched, seed_all
+from . import content_digest
+from .batches import Batches, Collate, Fetch, Fetched
 from .prefetch import AHEAD, Key, LoaderFetch, Wanted
+from .random_generators import ReachableGenerators, seed_all
 
 _STATE_BYTES = 1 << 16
 """What a stream's state may take in the control piece; one with a larger state is read anew where it is taken over."""
@@ -300,7 +301,7 @@ class StreamReader:
     def __init__(self, split: Split, cut: Cut, collate: Collate | None, *, whole: bool, seed: int) -> None:
         self._split, self._cut, self._collate, self._whole, self._root = split, cut, collate, whole, seed
         self._collated = Fetch(None, collate)
-        self._generators = script_random_generators.Own(dataset=split.dataset, collate=collate)
+        self._generators = ReachableGenerators(dataset=split.dataset, collate=collate)
         self._parts: dict[tuple[int, int], Part] = {}
 
     def first(self) -> list[Any]:

@@ -21,9 +21,9 @@ from reknit.events import CheckpointRestored, TrainerSaveProgress
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.training import once_per_machine
-from reknit.worker.training.evaluation.score_exchange import beginning
+from reknit.worker.training.evaluation import run_start
 from reknit.worker.training.session import Session
-from reknit.worker.training.training_loop import Run
+from reknit.worker.training.step_loop import StepLoop
 
 _POLL_SECONDS = 0.05
 _START_TIMEOUT = 60.0
@@ -33,17 +33,17 @@ _START_TIMEOUT = 60.0
 class _SaveLog:
     """Publishes and receives the progress of the saves of one run."""
 
-    def __init__(self, bus: BusThread, run: Run) -> None:
-        self._bus, self._run = bus, run
+    def __init__(self, bus: BusThread, loop: StepLoop) -> None:
+        self._bus, self._job = bus, loop.job
         self._lock = threading.Lock()
         self._events: list[TrainerSaveProgress] = []
         self._restores: list[CheckpointRestored] = []
-        start, _ = beginning(bus, run.context.job, run.context.run, run.raise_if_over)
-        bus.follow(self._receive, job=run.context.job, areas=("checkpoint",), from_seq=start)
+        start, _ = run_start(bus, loop.job.context.job, loop.job.context.run, loop.raise_if_ended)
+        bus.follow(self._receive, job=loop.job.context.job, areas=("checkpoint",), from_seq=start)
 
     def publish(self, save: str, step: int, *, finished: bool) -> None:
-        generation, _ = self._run.world()
-        context = self._run.context
+        generation = self._job.generation
+        context = self._job.context
         event = TrainerSaveProgress(
             run=context.run, save=save, step=step, worker=context.worker, generation=generation, finished=finished
         )
@@ -67,9 +67,9 @@ class _SaveLog:
     def _receive(self, received: Received) -> None:
         event = received.event
         with self._lock:
-            if isinstance(event, TrainerSaveProgress) and event.run == self._run.context.run:
+            if isinstance(event, TrainerSaveProgress) and event.run == self._job.context.run:
                 self._events.append(event)
-            elif isinstance(event, CheckpointRestored) and event.run == self._run.context.run:
+            elif isinstance(event, CheckpointRestored) and event.run == self._job.context.run:
                 self._restores.append(event)
 
 
@@ -96,19 +96,19 @@ class LeadSaves:
         """
         session = self._session
         # A save inside an exception handler happens in this worker only.
-        if session and session.bus and session.running and not session.running.over and not sys.exception():
-            identity = self._identify(session.running)
+        if session and session.bus and session.loop and not session.loop.ended and not sys.exception():
+            identity = self._identify(session.loop)
             if identity is not None:
-                self._log = self._log or _SaveLog(session.bus, session.running)
+                self._log = self._log or _SaveLog(session.bus, session.loop)
                 return self._save_once(write, session, self._log, *identity)
         if lead:
             write()
         return lead
 
-    def _identify(self, run: Run) -> tuple[str, int] | None:
+    def _identify(self, loop: StepLoop) -> tuple[str, int] | None:
         """Return the ID and step of the next save, which are equal in all workers, or None if there is no such ID."""
         try:
-            place = run.place()
+            place = loop.position()
         except UsageError:  # The script is before the first step or inside a micro-batch.
             return None
         position = f"{place.stage}/{place.step}/{place.chain:016x}"
@@ -117,13 +117,13 @@ class LeadSaves:
         return f"{position}/{self._saves_at_position}", place.step
 
     def _save_once(self, write: Callable[[], object], session: Session, log: _SaveLog, save: str, step: int) -> bool:
-        run = session.running
-        assert run is not None
+        loop = session.loop
+        assert loop is not None
         log.discard_before(step)
         deadline = time.monotonic() + _START_TIMEOUT
         while not log.has(save, finished=True):
             if session.lead == session.context.worker:
-                run.measuring(())  # Heartbeats report that this worker is busy and is not waiting for other workers.
+                loop.report_busy()  # Heartbeats report that this worker is busy and is not waiting for other workers.
                 log.publish(save, step, finished=False)
                 write()
                 log.publish(save, step, finished=True)
@@ -137,8 +137,7 @@ class LeadSaves:
                     "the main process did not start a checkpoint that this worker expected, so checkpoint takeover is "
                     "now disabled. Save by steps or epochs instead of by time",
                 )
-            run.raise_if_over()
-            run.shared.enter("reduce")  # Heartbeats report a wait, so that a hung main process is detected.
+            loop.report_waiting()
             time.sleep(_POLL_SECONDS)
         return False
 
@@ -147,7 +146,7 @@ class BehindTheRing:
     """When the run is over there is no bus to wait on; workers of the lead's node can still wait for what it saves."""
 
     def __init__(self, session: Session) -> None:
-        context, world = session.context, session.running.shared.state.world if session.running else None
+        context, world = session.context, session.loop.driver.state.world if session.loop else None
         members = world.members if world is not None and not context.alone else ()
         self._lead = next((one.pid for one in members if (one.worker, one.node) == (session.lead, context.node)), 0)
         self._run = f"{context.job}/{context.run}"

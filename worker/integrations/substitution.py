@@ -100,11 +100,7 @@ def _select_gpu(torch: ModuleType) -> None:
 def _in_session() -> bool:
     """Return whether the script has joined the ring or is processing a leased shard, where it may train on its own."""
     session = current_session.current()
-    if session is None:
-        return False
-    from reknit.worker.training.session_without_ring import LeaseSession  # noqa: PLC0415 - This import loads the bus.
-
-    return session.at_work > 0 or not isinstance(session, LeaseSession)
+    return session is not None and (session.has_ring or session.open_leases > 0)
 
 
 def _separate_models(call: str, hint: str) -> UnsupportedInRingMode:

@@ -1,4 +1,4 @@
-"""Lists the variables of a running script, and the objects that are reachable from given ones.
+"""Lists the objects that are reachable from given ones.
 
 This is the only object walker. It follows stored attributes and container items, and never evaluates a property.
 """
@@ -11,37 +11,13 @@ import functools
 import itertools
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from types import CellType, FrameType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from .script_snapshot import is_the_users
 
-_MAX_FRAMES = 6
 _MAX_OBJECTS = 2_000
 _MAX_ITEMS = 100  # Per container.
-
-
-def variables(frame: FrameType | None) -> dict[str, Any]:
-    """Return the variables of the frames that called reknit. An inner variable hides an outer one of the same name."""
-    found: dict[str, Any] = {}
-    for each in _calling_frames(frame):
-        own = each.f_globals if each.f_globals.get("__name__") == "__main__" else {}
-        for name, value in (*each.f_locals.items(), *own.items()):
-            if not name.startswith("__"):
-                found.setdefault(name, value)
-    return found
-
-
-def _calling_frames(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("reknit."):
-        frame = frame.f_back
-    for _ in range(_MAX_FRAMES):
-        if frame is None:
-            return
-        yield frame
-        if frame.f_code.co_name == "<module>":
-            return
-        frame = frame.f_back
 
 
 def is_user_class(kind: type) -> bool:

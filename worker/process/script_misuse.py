@@ -15,11 +15,16 @@ EARLY = 10
 _said: set[str] = set()
 
 
+def print_notice(text: str) -> None:
+    """Print a line to the worker's log."""
+    print(f"reknit: {text}", file=sys.stderr, flush=True)  # noqa: T201
+
+
 def tell(key: str, text: str) -> None:
     """Say something once in the life of this process, in the worker's log."""
     if key not in _said:
         _said.add(key)
-        print(f"reknit: {text}", file=sys.stderr, flush=True)  # noqa: T201 - the worker's log
+        print_notice(text)
 
 
 def refuse(step: int, key: str, text: str, *, hint: str) -> None:

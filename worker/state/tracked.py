@@ -107,6 +107,7 @@ class Tracked:
         self.modules: dict[str, torch.nn.Module] = {}  # those of them that are modules
         self.others: dict[str, Stateful] = {}  # all that are none
         self.optional: set[str] = set()  # Names of objects that a checkpoint may lack.
+        self.reseeded: list[object] = []  # Random generators that are reseeded for each slot instead of being saved.
         self.caches: set[str] = set()  # names of buffers that are none of the state: see `buffers`
         # why nobody could go on from this state, though all of it can travel; empty if there is nothing
         self.obstacle = ""

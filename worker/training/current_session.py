@@ -1,4 +1,4 @@
-"""The session of this process, for those who must find it without holding it: signals, failure reports, heartbeats."""
+"""Process-wide access to the session, for signal handlers and failure reports. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -10,37 +10,41 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread
 
+BROKER_TIMEOUT = 600.0
+"""Seconds that a starting worker waits for an unavailable broker. Running workers continue to train meanwhile."""
 
-class Live(Protocol):
-    """What is asked of a session."""
 
-    leaving: str  # why this worker is to leave, "" while it is not
-    at_work: int  # loops over leased shards that go on: they look at `leaving` between two of them
-    give_back: Callable[[], None] | None  # says that the last such loop was left
+class ActiveSession(Protocol):
+    """The interface that ``Session`` and ``LeaseSession`` share."""
+
+    has_ring: bool  # Whether the script has called `reknit.join()`.
+    leave_reason: str  # Why this worker was asked to leave, or empty if it was not.
+    open_leases: int  # The number of running lease loops. They check `leave_reason` between shards.
+    return_shards: Callable[[], None] | None  # Returns the unfinished shards of the last lease loop.
 
     @property
     def bus(self) -> BusThread | None:
-        """Its connection; None without a launcher."""
+        """The connection to the broker, or None without a launcher."""
 
-    def failed(self, error: BaseException) -> None:
-        """Say that the script raised, if that was not said."""
+    def report_failure(self, error: BaseException) -> None:
+        """Publish that the script raised an exception."""
 
     def drain(self, reason: str) -> None:
-        """Leave at the next step boundary."""
+        """Leave gracefully, at the next step or shard boundary."""
 
 
-_current: Live | None = None
-_joined = _trained = _let_go = _asked = False
+_current: ActiveSession | None = None
+_joined = _trained = _left = _asked_to_leave = False
 
 
-def current() -> Live | None:
+def current() -> ActiveSession | None:
     """Return the session that is open, or that ended with an exception and can still report it."""
     return _current
 
 
-def become(session: Live | None) -> None:
-    """Set (or clear) the process's session."""
-    global _current, _joined  # noqa: PLW0603 - one session a process, by design: the ring has one member here
+def set_current(session: ActiveSession | None) -> None:
+    """Set or clear the session of this process."""
+    global _current, _joined  # noqa: PLW0603 - A process has one session.
     _current = session
     _joined = _joined or session is not None
 
@@ -50,38 +54,38 @@ def ever_joined() -> bool:
     return _joined
 
 
-def trained() -> bool:
-    """Return whether a session of this process has begun its steps."""
+def has_trained() -> bool:
+    """Return whether this process has called ``Ring.steps``."""
     return _trained
 
 
-def begin_training() -> None:
-    """A session begins its steps."""
-    global _trained  # noqa: PLW0603 - as above
+def mark_training_started() -> None:
+    """Record that this process has called ``Ring.steps``."""
+    global _trained  # noqa: PLW0603
     _trained = True
 
 
-def let_go() -> bool:
-    """Return whether this process was asked to leave and did: what the script still does is its own end."""
-    return _let_go
+def has_left() -> bool:
+    """Return whether this process has left the job on request. The rest of its script then runs undisturbed."""
+    return _left
 
 
-def release() -> None:
-    """The session is over since the worker was asked to leave, or the run was stopped."""
-    global _let_go  # noqa: PLW0603 - as above
-    _let_go = True
+def mark_left() -> None:
+    """Record that the session ended because the worker was asked to leave or the run was stopped."""
+    global _left  # noqa: PLW0603
+    _left = True
 
 
-def ask_to_leave() -> None:
-    """This process was asked to leave before it had a session."""
-    global _asked  # noqa: PLW0603 - as above
-    _asked = True
+def mark_asked_to_leave() -> None:
+    """Record that this process was asked to leave before it had a session."""
+    global _asked_to_leave  # noqa: PLW0603
+    _asked_to_leave = True
 
 
 def was_asked_to_leave() -> bool:
-    """Return whether it was: what a signal's handler raises in the middle of an import is sometimes lost."""
-    return _asked
+    """Return whether that happened. An import can swallow the exception that the signal handler raises."""
+    return _asked_to_leave
 
 
-# A process that the script forks has none of our threads: nothing there may end, report or wait for this session.
-os.register_at_fork(after_in_child=partial(become, None))
+# A fork of this process has none of the session's threads, so it must not use the session.
+os.register_at_fork(after_in_child=partial(set_current, None))

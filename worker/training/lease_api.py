@@ -1,50 +1,71 @@
-"""`reknit.lease`: shards of some source, taken by whichever worker is free; no ring, no order, each done once."""
+"""``reknit.lease``: distributes the shards of a data source to whichever worker is free, without a ring.
+
+Importing this module does not import torch.
+"""
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import importlib
 import os
 import signal
+import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
+import msgspec
 import xxhash
 
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.bus.follow import Follow
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import WorkerLeasing
+from reknit.events import Grant, LeaseGranted, ResultsGiven, ShardResult, ShardsReported, WorkerLeasing
 from reknit.events.subjects import valid_name
 from reknit.leases.state import READ, results_of
-from reknit.runtime.errors import StateError, UsageError
+from reknit.runtime.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
+from reknit.runtime.formatting import counted
 from reknit.worker.process import mode, packages_to_preload, sigterm
+from reknit.worker.process.failure import Left, failure
 
 from . import current_session
-from .lease_loop import LeasedShards, raise_if_failed
-from .session_without_ring import LeaseSession
+from .current_session import BROKER_TIMEOUT, ActiveSession
+from .shard_queue import REPORT_INTERVAL, Report, ShardQueue
 
-_LARGEST = 4 * 1024 * 1024  # bytes of one result: it goes through the job's log
-_READING = 600.0  # seconds that reading all results may take
-_ROWS = 1024  # of an array that the workers compare, from all over it: it may be a file that is larger than the memory
-_COMPARED = (str, int, float, bytes, PurePath)
-"""Items of which the workers compare each one."""
+_MAX_RESULT_BYTES = 4 * 1024 * 1024  # A result is stored in the event log.
+_RESULTS_TIMEOUT = 600.0  # In seconds.
+_MAX_COMPARED_ROWS = 1024  # The rows are sampled, because an array can be a mapped file that is larger than memory.
+_PLAIN_TYPES = (str, int, float, bytes, PurePath)
+"""The types of items that the workers compare by value."""
 
 
 class Shard(list[Any]):
-    """Some items of the source, as a list, to be worked on by one worker."""
+    """A list of items from the source, which one worker processes.
 
-    over = False  # the next one was asked for
+    Attributes:
+        number: The index of the shard in the whole lease, in the order in which shards are distributed.
+        epoch: The epoch of the shard, counted from 0.
+        indices: The positions of the items in the source.
+        result: Set this to keep a result of up to 4 MiB. It can contain tensors, arrays, numbers, strings and
+            containers. One result is kept even if the shard is processed twice.
+        failure: The reason that was passed to :meth:`fail`, or an empty string.
+    """
+
+    closed = False  # Whether the script has requested the next shard.
 
     def __init__(self, items: Sequence[Any], number: int, epoch: int, indices: range) -> None:
         super().__init__(items)
-        self.number = number  # of the shard in the whole lease, in the order in which they are given out
+        self.number = number
         self.epoch = epoch
-        self.indices = indices  # where its items are in the source
-        self.result: Any = None  # what the script makes of it: kept once, whoever computes it twice
-        self.failure = ""  # see `fail`
+        self.indices = indices
+        self.result: Any = None
+        self.failure = ""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if self.over and name in {"result", "failure"}:
+        if self.closed and name in {"result", "failure"}:
             raise UsageError(
                 f"shard {self.number} counts as done since the next one was asked for, and its {name} comes too late",
                 hint="finish each shard in the loop: no list(lease), and a pool only for the items of one shard",
@@ -52,12 +73,12 @@ class Shard(list[Any]):
         super().__setattr__(name, value)
 
     def fail(self, reason: object) -> None:
-        """It cannot be done, now: another worker tries it later, and after so many tries it is set aside."""
+        """Mark the shard as failed. It is retried later, until it has failed ``tries`` times."""
         self.failure = str(reason) or type(reason).__name__
 
 
 class Lease:
-    """The shards of a source, each for one worker; made by `reknit.lease`, gone through once."""
+    """The shards of a source. Create it with :func:`lease`, and iterate over it once."""
 
     def __init__(
         self,
@@ -75,66 +96,67 @@ class Lease:
             raise UsageError(f"lease {name!r}: size, epochs and tries are at least 1")
         self._source, self._size, self._epochs, self._tries = source, size, epochs, tries
         self._count = -(-len(source) // size)
-        self._order: Sequence[int] = range(self._count)  # places of the shards in the source, the first one first
+        self._order: Sequence[int] = range(self._count)  # The positions of the shards in the source, by priority.
         if priority is not None:
-            worth = [priority(self._items(place)) for place in self._order]
-            self._order = sorted(self._order, key=lambda place: -worth[place])
-        self._alone: dict[int, bytes] = {}  # results of what was done here without a launcher
-        self._settled: set[int] = set()  # all that was done or set aside here
+            priorities = [priority(self._items(position)) for position in self._order]
+            self._order = sorted(self._order, key=lambda position: -priorities[position])
+        # Results and finished shards are stored here only without a launcher.
+        self._local_results: dict[int, bytes] = {}
+        self._settled: set[int] = set()
 
     def __len__(self) -> int:
-        """Return how many shards there are, of all epochs."""
+        """Return the number of shards in all epochs."""
         return self._count * self._epochs
 
     def __iter__(self) -> Iterator[Shard]:
-        """Yield shards until all are done, by whomever; one counts as done when the next is asked for.
+        """Yield shards until the workers have finished all of them. Requesting a shard finishes the previous one.
 
         Raises:
-            ShardsFailed: at the end, if some were set aside.
-            UsageError: another worker has opened a lease of this name with another source.
-            StateError: a result cannot travel.
+            ShardsFailed: At the end, if any shard has failed too often.
+            UsageError: If another worker opened a lease with this name and a different source.
+            StateError: If a result is not serializable or is too large.
         """
         mode.select_ring("called reknit.lease()")
         if not os.environ.get(WORKER):
-            return self._all_here()
-        return self._shared(from_env(WORKER, WorkerContext))
+            return self._local_shards()
+        return self._leased_shards(from_env(WORKER, WorkerContext))
 
     def results(self) -> list[Any]:
-        """Return what the script made of the shards, in the order of the source, epoch after epoch; any worker may ask.
+        """Return the results of all shards in source order, epoch by epoch. Any worker can call this.
 
-        None stands for a shard without a result, and for one that was set aside.
+        The entry is None for a shard that has no result or that failed too often.
 
         Raises:
-            UsageError: not all of them are done yet.
+            UsageError: If some shards are not finished yet.
         """
         if not os.environ.get(WORKER):
-            found, settled = self._alone, len(self._settled)
+            results, settled = self._local_results, len(self._settled)
         else:
             context = from_env(WORKER, WorkerContext)
             bus = _session(context).bus
             assert bus is not None
-            log = bus.call(lambda bus: bus.backlog(job=context.job, areas=READ, deadline=_READING), _READING)
-            found, settled = results_of(log, self.name)
+            log = bus.call(
+                lambda bus: bus.backlog(job=context.job, areas=READ, deadline=_RESULTS_TIMEOUT), _RESULTS_TIMEOUT
+            )
+            results, settled = results_of(log, self.name)
         if settled < len(self):
-            what = f"{len(self) - settled} shards of lease {self.name!r} are not done yet"
-            raise UsageError(what, hint="ask after the loop over them")
-        values = {number: _codec().from_bytes(data) for number, data in found.items()}
+            message = f"{len(self) - settled} shards of lease {self.name!r} are not done yet"
+            raise UsageError(message, hint="ask after the loop over them")
+        values = {number: _codec().from_bytes(data) for number, data in results.items()}
         ranks = sorted(range(self._count), key=self._order.__getitem__)
         return [values.get(epoch * self._count + rank) for epoch in range(self._epochs) for rank in ranks]
 
-    # -------------------------------------------------------------------------------------------------------- parts
-
-    def _shared(self, context: WorkerContext) -> Iterator[Shard]:
+    def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
         session = _session(context)
-        if self.name in _open:
+        if self.name in _open_leases:
             raise StateError(f"this process goes through lease {self.name!r} already")
-        me = (context.job, context.run, self.name)
-        if me in _over:
+        key = (context.job, context.run, self.name)
+        if key in _finished_leases:
             raise UsageError(
                 f"this process has gone through lease {self.name!r}, and each name is done once a run",
                 hint=f"give each pass a name of its own: reknit.lease(f'{self.name}-{{epoch}}', …)",
             )
-        if context.sources:  # whoever comes later runs the same script
+        if context.sources:  # Workers that start later must run the same sources.
             packages_to_preload.keep_with_script(context.sources)
         opened = WorkerLeasing(
             worker=context.worker,
@@ -149,27 +171,27 @@ class Lease:
             source=_digest(self._source, self._order),
             tries=self._tries,
         )
-        _open.add(self.name)
-        shards = LeasedShards(session, context, opened)
+        _open_leases.add(self.name)
+        shards = _LeaseClient(session, context, opened)
         try:
             while (number := shards.take()) is not None:
                 shard = self._shard(number)
                 yield shard
-                shard.over = True
+                shard.closed = True
                 shards.finish(None if shard.failure else _result(shard), shard.failure)
-            _over.add(me)
+            _finished_leases.add(key)
         finally:
-            _open.discard(self.name)
+            _open_leases.discard(self.name)
             shards.close()
 
-    def _all_here(self) -> Iterator[Shard]:
-        """Without a launcher this worker does all of them."""
+    def _local_shards(self) -> Iterator[Shard]:
+        """Yield all shards in this process, which runs without a launcher."""
         waiting = collections.deque(number for number in range(len(self)) if number not in self._settled)
         failures: dict[int, list[str]] = {}
         while waiting:
             shard = self._shard(waiting.popleft())
             yield shard
-            shard.over = True
+            shard.closed = True
             if shard.failure:
                 reasons = failures.setdefault(shard.number, [])
                 reasons.append(shard.failure)
@@ -177,27 +199,27 @@ class Lease:
                     waiting.append(shard.number)
                     continue
             elif (result := _result(shard)) is not None:
-                self._alone[shard.number] = result
+                self._local_results[shard.number] = result
             self._settled.add(shard.number)
-        lost = {number: reasons[-1] for number, reasons in failures.items() if len(reasons) >= self._tries}
-        raise_if_failed(self.name, lost, len(lost), "catch ShardsFailed to go on without them")
+        failed = {number: reasons[-1] for number, reasons in failures.items() if len(reasons) >= self._tries}
+        _raise_if_failed(self.name, failed, len(failed), "catch ShardsFailed to go on without them")
 
-    def _items(self, place: int) -> list[Any]:
-        return [self._source[i] for i in self._indices(place)]
+    def _items(self, position: int) -> list[Any]:
+        return [self._source[i] for i in self._indices(position)]
 
-    def _indices(self, place: int) -> range:
-        return range(place * self._size, min((place + 1) * self._size, len(self._source)))
+    def _indices(self, position: int) -> range:
+        return range(position * self._size, min((position + 1) * self._size, len(self._source)))
 
     def _shard(self, number: int) -> Shard:
         epoch, rank = divmod(number, self._count)
-        place = self._order[rank]
-        return Shard(self._items(place), number, epoch, self._indices(place))
+        position = self._order[rank]
+        return Shard(self._items(position), number, epoch, self._indices(position))
 
 
-_open: set[str] = set()
-"""Leases that this process goes through."""
-_over: set[tuple[str, str, str]] = set()
-"""Job, run and name of those that it has gone through to their end."""
+_open_leases: set[str] = set()
+"""The names of the leases that this process is iterating over."""
+_finished_leases: set[tuple[str, str, str]] = set()
+"""The job, run and name of each lease that this process has finished."""
 
 
 def lease(
@@ -209,38 +231,47 @@ def lease(
     tries: int = 3,
     priority: Callable[[list[Any]], float] | None = None,
 ) -> Lease:
-    """Share work out among all workers, without a ring: evaluation, inference, preprocessing, embedding a corpus.
+    """Distribute independent work, such as inference or preprocessing, among all workers.
 
-        for shard in reknit.lease("embed", files, size=8):
-            shard.result = embed(shard)             # a shard is the list of its items
-
-    Each worker takes shards as it comes through them. Those of a worker that dies are given to others at once; what it
-    had done is kept. So a shard may be worked on twice, and its result is kept once. In a run that goes on after an
-    interruption only what is not done yet is done. Without a launcher this process does all of it.
+    Each worker requests shards as it finishes them. If a worker dies, its unfinished shards are reassigned and its
+    results are kept. A shard can therefore be processed twice, but only one result is kept. A resumed run processes
+    only the unfinished shards. Without a launcher, this process handles all shards.
 
     Args:
-        name: of this work in the job; each name is done once a run.
-        source: what has a length and is indexed by numbers: a list, an array, a dataset. Equal on all workers.
-        size: items a shard.
-        epochs: how often each item is done.
-        tries: failures after which a shard is set aside: the script raised or crashed with it, or called `shard.fail`.
-        priority: the items of a shard -> a number; those with the highest are done first. Else in the source's order.
+        name: Identifies this work in the job. Each name is processed once per run.
+        source: A list, an array, a dataset or another sequence. It must be equal on all workers.
+        size: The number of items per shard.
+        epochs: The number of times that each item is processed.
+        tries: The number of failures after which a shard is no longer retried. An exception, a crash and a call of
+            :meth:`Shard.fail` each count as a failure.
+        priority: Maps the items of a shard to a number. Shards with higher numbers are processed first. By default,
+            shards are processed in source order.
+
+    Returns:
+        An iterable of :class:`Shard` objects.
 
     Raises:
-        UsageError: the source is empty, or has no length; a number is below 1.
+        UsageError: If the source is empty or is not a sequence, or if a number is less than 1.
+
+    Example::
+
+        work = reknit.lease("embed", files, size=8)
+        for shard in work:
+            shard.result = embed(shard)  # A shard is a list of up to 8 files.
+        embeddings = work.results()
     """
     return Lease(name, source, size=size, epochs=epochs, tries=tries, priority=priority)
 
 
-def _session(context: WorkerContext) -> current_session.Live:
-    now = current_session.current()
-    if now is not None and now.bus is not None:
-        return now
+def _session(context: WorkerContext) -> current_session.ActiveSession:
+    current = current_session.current()
+    if current is not None and current.bus is not None:
+        return current
     sigterm.keep()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
     session = LeaseSession(context)
-    current_session.become(session)
+    current_session.set_current(session)
     return session
 
 
@@ -257,10 +288,10 @@ def _check_source(name: str, source: Any) -> None:
 
 
 def _digest(source: Any, order: Sequence[int]) -> str:
-    """Digest of the items, if they are plain enough to compare, and of an order of the shards; "" of neither."""
+    """Return a digest of the items, if they are comparable, and of a custom shard order. It is empty without both."""
     if _is_array(source) or (isinstance(source, list | tuple) and _is_array(source[0])):
-        content = importlib.import_module("reknit.worker.data.content_digest")  # by name: see `_codec`
-        source = [content.digest(source[i]) for i in range(0, len(source), -(-len(source) // _ROWS))]
+        content = importlib.import_module("reknit.worker.data.content_digest")  # See `_codec`.
+        source = [content.digest(source[i]) for i in range(0, len(source), -(-len(source) // _MAX_COMPARED_ROWS))]
     plain = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
     if not plain and isinstance(order, range):
         return ""
@@ -279,11 +310,11 @@ def _is_array(value: Any) -> bool:
 def _is_plain(item: Any) -> bool:
     if type(item) is dict:
         return all(_is_plain(part) for pair in item.items() for part in pair)
-    return item is None or isinstance(item, _COMPARED) or (type(item) in (list, tuple) and all(map(_is_plain, item)))
+    return item is None or isinstance(item, _PLAIN_TYPES) or (type(item) in (list, tuple) and all(map(_is_plain, item)))
 
 
 def _codec() -> Any:
-    # by name: whoever gives no results need not load torch
+    # The import is deferred, so that a script without results does not load torch.
     return importlib.import_module("reknit.worker.state.value_bytes")
 
 
@@ -291,9 +322,201 @@ def _result(shard: Shard) -> bytes | None:
     if shard.result is None:
         return None
     data: bytes = _codec().to_bytes(shard.result, f"the result of shard {shard.number}")
-    if len(data) > _LARGEST:
+    if len(data) > _MAX_RESULT_BYTES:
         raise StateError(
-            f"the result of shard {shard.number} has {len(data) / 2**20:.1f} MiB, of {_LARGEST // 2**20} at most",
+            f"the result of shard {shard.number} has {len(data) / 2**20:.1f} MiB, "
+            f"of {_MAX_RESULT_BYTES // 2**20} at most",
             hint="write it to a file and let its path be the result, or make the shards smaller",
         )
     return data
+
+
+_POLL_SECONDS = 0.5
+_REQUEST_TIMEOUT = 30.0  # After this many seconds a request is repeated, because the broker may have lost its data.
+_RESULT_BATCH_BYTES = 1024 * 1024
+_FLUSH_TIMEOUT = 10.0
+_MAX_LISTED_SHARDS = 5
+
+
+class _LeaseClient:
+    """Requests and reports the shards of one lease. The script's thread takes shards, and the bus thread adds them.
+
+    Args:
+        session: The session, which has the connection to the broker.
+        context: This worker's identity.
+        opened: The event that describes the lease.
+    """
+
+    def __init__(self, session: ActiveSession, context: WorkerContext, opened: WorkerLeasing) -> None:
+        assert session.bus is not None
+        self._session, self._bus, self._context, self._opened = session, session.bus, context, opened
+        self._cv = threading.Condition()
+        self._queue = ShardQueue()
+        self._results: list[ShardResult] = []
+        self._final_grant: Grant | None = None  # The grant without shards that ends the lease.
+        self._closed_at: float | None = None
+        self._left = False
+        if session.return_shards is not None:
+            session.return_shards()
+        session.open_leases += 1
+        self._subscription = self._subscribe()
+        self._bus.post(context.job, opened)
+        self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
+
+    def _subscribe(self) -> Follow:
+        """Subscribe to grants, and retry while the broker is unavailable."""
+        deadline = time.monotonic() + BROKER_TIMEOUT
+        while True:
+            try:
+                return self._bus.follow(self._on_event, job=self._context.job, areas=("lease",), from_seq=0)
+            except ControlPlaneUnreachable:
+                if self._session.leave_reason:
+                    raise Left(self._session.leave_reason) from None
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(_POLL_SECONDS)
+
+    def take(self) -> int | None:
+        """Wait for the next shard and return its number, or return None when all shards are finished.
+
+        Raises:
+            UsageError: If another worker opened a lease with this name and a different source.
+            ShardsFailed: If all shards are finished, and some have failed too often.
+            Left: If this worker was asked to leave.
+        """
+        requested_at = time.monotonic()
+        with self._cv:
+            while not self._session.leave_reason:
+                number = self._queue.begin(time.monotonic())
+                if number is not None:
+                    return number
+                if self._final_grant is not None:
+                    _check_final_grant(self._final_grant)
+                    return None
+                self._publish(self._queue.report(time.monotonic(), idle=True))
+                self._cv.wait(_POLL_SECONDS)
+                if time.monotonic() - requested_at > _REQUEST_TIMEOUT:
+                    requested_at = time.monotonic()
+                    self._queue.request_again()
+                    self._bus.post(self._context.job, self._opened)
+        raise Left(self._session.leave_reason)
+
+    def finish(self, value: bytes | None, failure: str) -> None:
+        """Finish the current shard, with its serialized result or the reason for its failure."""
+        with self._cv:
+            token, number = self._queue.finish(time.monotonic(), failure)
+            if value is not None:
+                self._results.append(ShardResult(number=number, token=token, value=value))
+            batch_is_full = sum(len(result.value) for result in self._results) > _RESULT_BATCH_BYTES
+            self._publish(self._queue.report(time.monotonic(), flush=batch_is_full))
+
+    def close(self) -> None:
+        """End the iteration. The unfinished shards are returned shortly afterwards."""
+        self._session.open_leases -= 1
+        self._session.return_shards = self.leave
+        with self._cv:
+            self._closed_at = time.monotonic()
+            if self._final_grant is not None:  # Later failures of the script must not be attributed to a shard.
+                self._bus.post(self._context.job, msgspec.structs.replace(self._opened, over=True))
+            self._publish(self._queue.report(time.monotonic(), flush=True))
+        # Other workers repeat the shards whose reports are not stored in time.
+        with contextlib.suppress(ControlPlaneUnreachable):
+            self._bus.call(lambda _bus: self._subscription.stop(), _FLUSH_TIMEOUT)
+            self._bus.call(lambda bus: bus.flush(_FLUSH_TIMEOUT), _FLUSH_TIMEOUT)
+
+    def leave(self) -> None:
+        """Return the unfinished shards. Further calls do nothing."""
+        with self._cv:
+            if not self._left:
+                self._left = True
+                self._stop_timer()
+                self._publish(Report(), left=True)
+
+    def _publish(self, report: Report | None, *, left: bool = False) -> None:
+        if report is None:
+            return
+        context, lease = self._context, self._opened.lease
+        sender = {"run": context.run, "lease": lease, "worker": context.worker, "incarnation": context.incarnation}
+        results, self._results = tuple(self._results), []
+        if results:
+            self._bus.post(context.job, ResultsGiven(results=results, **sender))  # type: ignore[arg-type]
+        event = ShardsReported(results=len(results), left=left, **sender, **msgspec.structs.asdict(report))  # type: ignore[arg-type]
+        self._bus.post(context.job, event)
+
+    def _tick(self) -> None:
+        """Report progress during a long shard, and return the shards after the iteration has ended.
+
+        The shards are returned after a delay. If the script has raised an exception, its failure report must arrive
+        first, so that the failure is attributed to the shard.
+        """
+        with self._cv:
+            if self._closed_at is None:
+                self._publish(self._queue.report(time.monotonic()))
+            elif time.monotonic() - self._closed_at > REPORT_INTERVAL:
+                self.leave()
+
+    def _on_event(self, received: Received) -> None:
+        event, context = received.event, self._context
+        if not isinstance(event, LeaseGranted) or event.run != context.run:
+            return
+        for grant in event.grants:
+            if (grant.lease, grant.worker, grant.incarnation) == (
+                self._opened.lease,
+                context.worker,
+                context.incarnation,
+            ):
+                with self._cv:
+                    if grant.shards:
+                        self._queue.add(event.token, grant.shards)
+                    else:
+                        self._final_grant = grant
+                    self._cv.notify()
+
+
+def _check_final_grant(last: Grant) -> None:
+    """Raise an error unless the lease ended successfully."""
+    if last.refused:
+        raise UsageError(
+            f"lease {last.lease!r} was opened with another source: {last.refused}",
+            hint="give each source a name of its own; sort what comes in any order, as files of a folder do",
+        )
+    _raise_if_failed(last.lease, {failed.number: failed.reason for failed in last.failed}, last.set_aside)
+
+
+_RETRY_HINT = "the same command with its --job tries only those again; `reknit shards show` lists them"
+
+
+def _raise_if_failed(lease: str, failed: Mapping[int, str], count: int, hint: str = _RETRY_HINT) -> None:
+    """Raise ``ShardsFailed`` if ``count`` is not 0. ``failed`` has the reasons for some of those shards."""
+    if count:
+        named = [f"shard {number}: {why}" for number, why in failed.items()][:_MAX_LISTED_SHARDS]
+        raise ShardsFailed(
+            f"{counted(count, 'shard')} of lease {lease!r} failed too often, all others are done: "
+            + "; ".join([*named, "…"] if count > len(named) else named),
+            hint=hint,
+        )
+
+
+class LeaseSession:
+    """The session of a process that uses leases but has not joined the ring. ``reknit.join()`` replaces it."""
+
+    has_ring = False
+
+    def __init__(self, context: WorkerContext) -> None:
+        self.context = context
+        self.leave_reason = ""
+        self.open_leases = 0
+        self.return_shards: Callable[[], None] | None = None
+        self.bus = BusThread(context.endpoint, context.worker)
+        self.bus.start(timeout=BROKER_TIMEOUT)
+
+    def report_failure(self, error: BaseException) -> None:
+        """Publish that the script raised an exception."""
+        context = self.context
+        self.bus.post(context.job, failure(error, worker=context.worker, incarnation=context.incarnation))
+
+    def drain(self, reason: str) -> None:
+        """Leave after the current shard. This can be called from a signal handler."""
+        self.leave_reason = reason or "asked to leave"
+        if not self.open_leases:
+            raise Left(self.leave_reason)

@@ -1,6 +1,7 @@
-"""Once a machine: one worker does it, the others wait until it is done; if it dies in the middle, the next one does it.
+"""Runs a block of code in one process per machine. This implements ``Ring.once``.
 
-A lock of the system and a word in the locked file: the lock goes with the process that holds it, also by SIGKILL.
+The process holds a lock on a file and writes a marker into it when it has finished. The kernel releases the lock when
+the process dies, so another process takes over even after SIGKILL.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from reknit.runtime.atomic_file import own_directory
 from reknit.runtime.errors import UsageError
 from reknit.worker.state.tracked import Tracked
 
-from .evaluation.evaluation import untouched
+from .module_buffers import preserve_buffers_and_rng
 
 _DONE = b"done"
 
 
 @contextlib.contextmanager
 def once(name: str, run: str) -> Iterator[bool]:
-    """See `Ring.once`."""
-    # not flock: that would be kept by processes that the one who holds it has forked
+    """Yield True in the process that must run the block, and False in the others once the block has completed."""
+    # Unlike a `flock` lock, this lock is not inherited by forked processes.
     with _open(name, run) as file:
         fcntl.lockf(file, fcntl.LOCK_EX)
         file.seek(0)
@@ -34,14 +35,15 @@ def once(name: str, run: str) -> Iterator[bool]:
             fcntl.lockf(file, fcntl.LOCK_UN)
             yield False
             return
-        with untouched(Tracked()):  # what is drawn here, nobody else draws
+        # Random draws in this block must not make this worker differ from the others.
+        with preserve_buffers_and_rng(Tracked()):
             yield True
         file.write(_DONE)
         file.flush()
 
 
 def is_done(name: str, run: str) -> bool:
-    """True if somebody has; not to be asked by a process that is doing it, which would lose its lock."""
+    """Return whether the block has completed. A process must not call this inside the block: it would lose its lock."""
     with _open(name, run) as file:
         file.seek(0)
         return file.read() == _DONE
@@ -50,9 +52,11 @@ def is_done(name: str, run: str) -> bool:
 @contextlib.contextmanager
 def _open(name: str, run: str) -> Iterator[BufferedRandom]:
     try:
-        folder = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
-        own_directory(folder)
-        file = (folder / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]).open("a+b")
+        directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
+        own_directory(directory)
+        file = (directory / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]).open(
+            "a+b"
+        )
     except OSError as error:
         raise UsageError(
             f"ring.once needs a folder for temporary files: {error}", hint="set TMPDIR to one that can be written"

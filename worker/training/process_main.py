@@ -1,4 +1,4 @@
-"""The life of a ring worker's process, from its fork to its exit.
+"""The lifecycle of a ring worker's process, from its fork to its exit.
 
 With ``--ring``, or once the job is known to be in ring mode, the agent's forkserver calls ``main``. Otherwise the
 process starts as a rank, and the forkserver passes ``become_ring_worker`` and ``finish`` to it as a ``RingMode``.
@@ -31,6 +31,7 @@ from reknit.worker.process import cpu_priority, packages_to_preload, script_runn
 from reknit.worker.process.environment import foreign_variables
 from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, one_line
 from reknit.worker.process.liveness_lock import hold_as_worker
+from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.process.script_runner import WorkerSpec
 
 from . import current_session
@@ -45,7 +46,7 @@ _TERMINATED = 128 + signal.SIGTERM
 
 
 def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
-    """Run the user's script in this freshly forked process; ends it with the script's exit status."""
+    """Run the user's script in this newly forked process, and exit with the script's status."""
     os.setsid()
     die_with_parent(os.getppid())
     if order.behind:
@@ -56,7 +57,7 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     context = from_env(WORKER, WorkerContext)
     process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
     seed_generators(context)
-    _take_sources()
+    _use_source_snapshot()
     packages_to_preload.begin()
     if context.ring:
         importlib.import_module("reknit.worker.integrations.substitution").install()
@@ -68,10 +69,10 @@ def become_ring_worker(order: WorkerSpec, stdout: Connection, stderr: Connection
     if order.lifeline is not None:
         with suppress(OSError):  # The agent then notices the death of this process a little later.
             hold_as_worker(order.lifeline)
-    _take_streams(stdout, stderr)
-    _take_signals()
-    _take_environment(order)
-    _take_threads(order.threads)
+    _redirect_streams(stdout, stderr)
+    _install_signal_handlers()
+    _set_environment(order)
+    _set_threads(order.threads)
     _keep_freed_memory()
 
 
@@ -92,16 +93,16 @@ def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
     sys.stderr.flush()
     if error is not None and is_the_scripts(error):
         _try_to_report(error)
-    _leave(code)
+    _exit_like_interpreter(code)
 
 
 def report_failure(error: BaseException) -> None:
-    """Publish `worker.failed` through the session's connection, else through one of its own; gives up after 3 s."""
+    """Publish ``worker.failed`` through the session's connection, or a new one. This times out after 3 s."""
     context = from_env(WORKER, WorkerContext)
-    current = current_session.current()
-    if current is not None:
-        current.failed(error)  # it may have told it already, when the script left it
-        _flush(current)
+    session = current_session.current()
+    if session is not None:
+        session.report_failure(error)  # This does nothing if the session has already reported the error.
+        _flush(session)
         return
     event = failure(error, worker=context.worker, incarnation=context.incarnation)
     bus_thread = importlib.import_module("reknit.bus.bus_thread")
@@ -113,110 +114,109 @@ def report_failure(error: BaseException) -> None:
         bus.close(_REPORT_SECONDS)
 
 
-def _flush(current: current_session.Live) -> None:
-    """Let the session's outbox be sent: this process ends without the interpreter's own last calls."""
-    if current.bus is not None:
-        current.bus.close(_REPORT_SECONDS)
+def _flush(session: current_session.ActiveSession) -> None:
+    """Send the session's pending events, because this process exits without the interpreter's finalization."""
+    if session.bus is not None:
+        session.bus.close(_REPORT_SECONDS)
 
 
-def _take_sources() -> None:
-    """Run what the others run, also if somebody has edited it since."""
+def _use_source_snapshot() -> None:
+    """Run the same source files as the other workers, even if they were edited after the run started."""
     file = from_env(WORKER, WorkerContext).sources
     for name in script_snapshot.use(Path(file)) if file else ():
         text = f"{name} has changed since the run began: this worker runs it as it was"
-        print(f"reknit: {text}", file=sys.stderr)  # noqa: T201
+        print_notice(text)
 
 
 def _try_to_report(error: BaseException) -> None:
-    """The agent publishes our exit and last lines in any case; that this fails too is worth a line, no more."""
+    """Report a failure if possible. The agent publishes the exit status and the last output in any case."""
     try:
         report_failure(error)
-    except Exception as second:  # noqa: BLE001  # it must not hide the script's own error
-        print(f"reknit: the failure could not be reported: {one_line(second)}", file=sys.stderr)  # noqa: T201
+    except Exception as second:  # noqa: BLE001 - It must not hide the script's own error.
+        print_notice(f"the failure could not be reported: {one_line(second)}")
 
 
-def _leave(code: int) -> NoReturn:
-    """End as the interpreter does: threads, exit functions, what the script left open, streams."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # we are going already; in an exit function it would only raise
-    # What the interpreter calls first: pools are told to end when their work is done, then threads that are no daemons
-    # are waited for. To join the threads alone would wait for ever for those of a pool that nobody shuts down.
-    _as_at_exit(threading._shutdown)  # type: ignore[attr-defined]  # noqa: SLF001
-    current = current_session.current()
-    if current is not None:
-        # joined without `with`, and never left
+def _exit_like_interpreter(code: int) -> NoReturn:
+    """Do what the interpreter does at exit, which a forked process otherwise skips, and then exit."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The handler would only raise inside an exit function.
+    # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait forever for a pool that
+    # the script has not shut down.
+    _run_at_exit(threading._shutdown)  # type: ignore[attr-defined]  # noqa: SLF001
+    session = current_session.current()
+    if session is not None:
+        # The script called `join` without a `with` statement.
         with suppress(ReknitError):
-            _flush(current)
-    # a forked process never comes to the interpreter's own call of it
-    _as_at_exit(atexit._run_exitfuncs)  # noqa: SLF001
-    _as_at_exit(_write_out)
-    _as_at_exit(gc.collect)  # what else is done when the last user of something goes
+            _flush(session)
+    _run_at_exit(atexit._run_exitfuncs)  # noqa: SLF001
+    _run_at_exit(_flush_open_files)
+    _run_at_exit(gc.collect)  # This runs the remaining finalizers.
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):
             stream.flush()
     os._exit(code)
 
 
-def _write_out() -> None:
-    """Write out the files that the script never closed.
+def _flush_open_files() -> None:
+    """Flush the files that the script has not closed: first text layers, then compression, then buffers.
 
-    Not by the garbage collector alone: it ends the layers of a file in any order, and what an outer one still holds is
-    lost if an inner one goes first. So text first, then compression, then buffers.
+    The garbage collector finalizes these layers in any order, and loses the data of an outer layer if it closes an
+    inner layer first.
     """
     buffers = (io.BufferedWriter, io.BufferedRandom)
     layers: tuple[list[io.IOBase], ...] = ([], [], [])
-    for found in gc.get_objects():
-        kind = type(found)  # not isinstance: a proxy would be asked, and might begin to load what it stands for
+    for instance in gc.get_objects():
+        kind = type(instance)  # `isinstance` would query a proxy, which could start to load its target.
         if issubclass(kind, io.TextIOBase):
-            layers[0].append(found)
+            layers[0].append(instance)
         elif issubclass(kind, io.BufferedIOBase) and not issubclass(kind, io.BytesIO):
-            layers[2 if issubclass(kind, buffers) else 1].append(found)
+            layers[2 if issubclass(kind, buffers) else 1].append(instance)
     for number, layer in enumerate(layers):
         for file in layer:
-            with suppress(ValueError):  # taken apart
+            with suppress(ValueError):  # The file is detached.
                 if not file.closed:
-                    # the end of a compressed file is written by `close` only
-                    _as_at_exit(file.close if number == 1 and file.writable() else file.flush)
+                    # Only `close` writes the trailer of a compressed file.
+                    _run_at_exit(file.close if number == 1 and file.writable() else file.flush)
 
 
-def _as_at_exit(call: Callable[[], object]) -> None:
-    """What goes wrong on the way out is told, and changes neither the exit status nor what follows."""
+def _run_at_exit(call: Callable[[], object]) -> None:
+    """Call a function. As in the interpreter's exit, an exception is printed and has no other effect."""
     try:
         call()
-    except BaseException as error:  # noqa: BLE001  # as the interpreter does it
+    except BaseException as error:  # noqa: BLE001
         sys.excepthook(type(error), error, error.__traceback__)
 
 
-def _take_streams(stdout: Connection, stderr: Connection) -> None:
+def _redirect_streams(stdout: Connection, stderr: Connection) -> None:
     os.dup2(stdout.fileno(), 1)
     os.dup2(stderr.fileno(), 2)
     stdout.close()
     stderr.close()
-    # through a pipe Python would keep 8 KiB back, and the last lines before a SIGKILL with them
+    # On a pipe, Python buffers 8 KiB, so the last lines before a SIGKILL would be lost.
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    # a crash in native code leaves a Python traceback in the log
+    # This logs a Python traceback after a crash in native code.
     faulthandler.enable()
 
 
-def _take_signals() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
+def _install_signal_handlers() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The launcher handles Ctrl-C.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     sigterm.take(_drain)
 
 
 def _drain() -> None:
-    """SIGTERM: leave at a step boundary if a session runs, else at once; a script that was let go comes to its end."""
-    current = current_session.current()
-    if current is not None:
-        current.drain("SIGTERM")
+    """Handle SIGTERM: leave gracefully if a session is open, and otherwise exit unless the worker has already left."""
+    session = current_session.current()
+    if session is not None:
+        session.drain("SIGTERM")
         return
-    if current_session.let_go() or sigterm.scripts():
+    if current_session.has_left() or sigterm.scripts():
         return
-    current_session.ask_to_leave()
+    current_session.mark_asked_to_leave()
     raise SystemExit(_TERMINATED)
 
 
-def _take_environment(order: WorkerSpec) -> None:
+def _set_environment(order: WorkerSpec) -> None:
     os.environ.pop(AGENT, None)
     os.environ.pop(ENDPOINT, None)
     for name in foreign_variables(os.environ):
@@ -224,11 +224,11 @@ def _take_environment(order: WorkerSpec) -> None:
     os.environ[WORKER] = order.context
 
 
-def _take_threads(number: int) -> None:
+def _set_threads(number: int) -> None:
     """Set torch's intra-op threads: results are only bitwise identical if all workers use the same number."""
     os.environ["OMP_NUM_THREADS"] = str(number)
     torch = sys.modules.get("torch")
-    # libraries that were loaded under OMP_NUM_THREADS have it right already, and setting it starts a pool at once
+    # Setting the number starts a thread pool, so skip it if OMP_NUM_THREADS has already set it.
     if torch is not None and torch.get_num_threads() != number:
         torch.set_num_threads(number)
 

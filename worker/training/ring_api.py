@@ -1,4 +1,4 @@
-"""What a script holds: `join()` gives a `Ring`."""
+"""The entry point of ring mode: ``reknit.join()`` returns a ``Ring``."""
 
 from __future__ import annotations
 
@@ -8,86 +8,99 @@ import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import IO, Any, Self, cast
 
 import torch
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.data.batches import Collate
 from reknit.worker.data.inputs import batches_of, evaluated
 from reknit.worker.process import mode, sigterm
 from reknit.worker.process.failure import Interrupted, is_the_scripts
 
-from . import current_session, save_file
-from .gradient.multi_round_steps import Accumulation, LrRule
-from .gradient.rounds_per_step import GradientNoise
+from . import current_session
+from .accumulation import Accumulation, LrRule
+from .accumulation_schedule import GradientNoise
 from .once_per_machine import once
-from .session import ONE_TRAINING, Session
-from .session_without_ring import LeaseSession
+from .session import ONE_TRAINING_PER_RUN, Session
 from .step_api import Step
 
 
 class Ring:
-    """A worker's place in the ring, as the script holds it. Made by `reknit.join()`, used as a context manager."""
+    """This worker's membership in the ring. Create it with :func:`join`, and use it as a context manager."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     def __enter__(self) -> Self:
-        """Enter the session."""
+        """Return this object."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Leave: well after the last step, at once on an exception (which goes on to the caller)."""
-        if os.getpid() != self._process:
-            return  # a process that the script has forked: our threads are not here, and the session is not its own
-        well = error is None or isinstance(error, Interrupted)
-        well = well or (isinstance(error, SystemExit) and error.code in {None, 0})
+        """Leave the ring: gracefully after a normal exit, and immediately after an exception, which propagates."""
+        if os.getpid() != self._pid:
+            return  # This is a fork of the worker. It has none of the session's threads.
+        graceful = error is None or isinstance(error, Interrupted)
+        graceful = graceful or (isinstance(error, SystemExit) and error.code in {None, 0})
         if error is not None and is_the_scripts(error):
-            # before the door is shut: else all that the others see is that nobody listens there any more
-            self._session.failed(error)
+            # Report the error before the connections close, so that the other workers learn the cause.
+            self._session.report_failure(error)
         try:
-            if well:
-                self._session.left_loop()
+            if graceful:
+                self._session.leave_loop()
         except BaseException:
-            well = False
+            graceful = False
             raise
         finally:
-            self._session.close(failed=not well)
+            self._session.close(failed=not graceful)
 
     def track(self, **objects: Any) -> None:
-        """Name what belongs to the state: joiners receive it, checkpoints hold it.
+        """Declare the training state, which is sent to joining workers and saved in checkpoints.
 
         Args:
-            objects: modules, and anything with `state_dict` and `load_state_dict` (optimizers, schedulers, …). The
-                gradients of all parameters of the modules that require one are reduced. Wrap counters and other plain
-                values in `reknit.Values`.
+            **objects: Modules, and other objects with ``state_dict`` and ``load_state_dict``, such as optimizers and
+                schedulers. The gradients of all module parameters that require one are reduced. Wrap counters and other
+                plain values in :class:`reknit.Values`. A random generator of torch, NumPy or ``random`` is not saved.
+                Instead, it is reseeded for each micro-batch, like the global generators.
 
         Raises:
-            StateError: an object has no state that can travel, or its name is taken.
-            UsageError: `steps` was called already.
+            StateError: If an object has no ``state_dict``, or if its name is already in use.
+            UsageError: If :meth:`steps` was already called.
+
+        Example::
+
+            ring.track(model=model, optimizer=optimizer, scheduler=scheduler, rng=numpy.random.default_rng())
         """
         self._session.track(**objects)
 
     def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
-        """Say how the values that a step's micro-batches leave in a buffer become one; before `steps`.
+        """Declare how to combine the values that a step's micro-batches leave in a module buffer.
 
-        Each micro-batch starts from the buffer as it was before the step. A buffer of a custom module that has
-        several elements and changes in the forward pass must be declared; see "Buffers" in docs/script.md.
+        Each micro-batch starts from the value that the buffer had before the step. A buffer of a custom module that has
+        several elements and changes in the forward pass must be declared. See "Buffers" in docs/script.md.
 
         Args:
-            name: of the buffer, with the name that its module is tracked by: `model.bank.seen`; or a pattern, `*.seen`.
-            how: `mean` (for each element, over the micro-batches that wrote it), `sum` (of what was added), `min`,
-                `max`, `first`, `last`, or a function that receives the value before the step and the list of the
-                micro-batches' values, in their order, and returns the new value.
+            name: The buffer's name, starting with the tracked name of its module, such as ``model.bank.seen``. Shell
+                patterns such as ``*.seen`` are allowed.
+            how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of the increments),
+                ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The function receives the value before the
+                step and the list of the micro-batches' values in slot order, and returns a tensor of the buffer's
+                shape.
 
         Raises:
-            UsageError: there is no such buffer or way, or `steps` was called already.
+            UsageError: If no buffer matches, if ``how`` is unknown, or if :meth:`steps` was already called.
+
+        Example::
+
+            ring.track(model=model, optimizer=optimizer)
+            ring.merge("model.router.tokens_per_expert", "sum")
         """
         self._session.merge(name, how)
 
@@ -105,28 +118,38 @@ class Ring:
         accumulate: int | Mapping[int, int] | GradientNoise = 1,
         lr_rule: LrRule | None = None,
     ) -> Iterator[Step]:
-        """Run over the data: one `Step` after the other, the same on every worker.
+        """Start training, and return an iterator over the steps of the run.
+
+        The global batch of a step consists of ``slots`` micro-batches, for any number of workers. A worker that joins
+        or resumes a run receives the tracked state, and its iterator starts at the run's current step.
 
         Args:
-            dataset: map-style (`__len__`, `__getitem__`), or a `DataLoader` over one, whose sampler, batches and
-                processes are used as they are; equal on all workers.
-            micro_batch: samples a slot; a loader has its own batch size.
-            slots: slots a step; the global batch is `slots * micro_batch` however many workers there are.
-                `reknit run --slots` overrides it.
-            epochs: passes over the dataset; each sample once an epoch, the last step of an epoch may be smaller.
-            seed: root of the sample order and of each slot's random numbers.
-            collate: list of samples to batch.
-            steps: of the whole run, in place of `epochs`. Without a dataset (None) `for draw in step:` gives a seed and
-                generators for each slot, and the script makes the batch.
-            done: steps that are in the state which the script has loaded from a file of its own. Who joins, and a run
-                with a newer checkpoint, has more.
-            accumulate: rounds of `slots` that are added up until the optimizer steps: a number; `{0: 1, 1000: 4}`, four
-                from step 1000 on; or `reknit.GradientNoise(largest=8)`, as many as the gradients ask for.
-            lr_rule: how the learning rate follows them: `linear` (4 rounds, 4 times the rate), `sqrt` (twice), or not.
+            dataset: A map-style dataset, an iterable dataset, or a ``DataLoader``, whose sampler, batch size and worker
+                processes are used. It must be equal on all workers. With None, each slot yields a seed and generators,
+                from which the script creates its own batch.
+            micro_batch: The number of samples per slot. Omit it for a ``DataLoader``.
+            slots: The number of micro-batches per step. ``reknit run --slots`` overrides it.
+            epochs: The number of passes over the dataset. The last step of an epoch can be smaller than the others.
+            seed: The seed of the sample order and of each slot's random numbers.
+            collate: Converts a list of samples to a batch. It defaults to torch's ``default_collate``.
+            steps: The length of the whole run in steps, instead of ``epochs``.
+            done: The number of completed steps in a state that the script has loaded itself. A later checkpoint or the
+                state of a running job takes precedence.
+            accumulate: The number of rounds of ``slots`` micro-batches per optimizer step. Pass a number, a schedule
+                such as ``{0: 1, 1000: 4}`` (four rounds from round 1000 on), or a :class:`GradientNoise`.
+            lr_rule: Multiplies the learning rate by the number of rounds (``"linear"``) or by its square root
+                (``"sqrt"``).
 
         Raises:
-            UsageError: a number is below 1, the dataset is empty or has no length, nothing is tracked.
-            RefusedByJob: the job does not let this worker in; the text names the first difference.
+            UsageError: If an argument is invalid, the dataset is empty, no module is tracked, or this is a second call.
+            RefusedByJob: During the iteration, if this worker's configuration or state differs from the job's.
+
+        Example::
+
+            for step in ring.steps(dataset, micro_batch=32, slots=8, epochs=10):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
         """
         slots = self._session.slots or slots
         return self._session.run(
@@ -145,29 +168,34 @@ class Ring:
         parameters: Iterable[torch.nn.Parameter] | None = None,
         error_if_nonfinite: bool = False,
     ) -> float:
-        """Clip the gradients by their norm: after the loop over the micro-batches, before `optimizer.step()`.
+        """Clip the step's gradients in place, like :func:`torch.nn.utils.clip_grad_norm_`.
 
-        As `torch.nn.utils.clip_grad_norm_`.
+        Call this after the micro-batch loop and before ``optimizer.step()``.
 
         Args:
-            max_norm: the norm is at most this afterwards.
-            norm_type: 2, 1, any other p > 0, or infinity.
-            parameters: whose gradients; all that are trained by default.
-            error_if_nonfinite: raise if the norm is NaN or Inf.
+            max_norm: The maximum total norm.
+            norm_type: The order of the norm: any positive number, or infinity.
+            parameters: The parameters whose gradients to clip. It defaults to all trained parameters.
+            error_if_nonfinite: Whether to raise an error if the total norm is NaN or Inf.
 
         Returns:
-            The norm before clipping, the same on every worker.
+            The total norm before clipping, which is identical on all workers.
 
         Raises:
-            UsageError: no step's gradient is in place.
-            NotFinite: asked for, and the norm is not finite.
+            UsageError: If the step's gradient is not in place.
+            NotFinite: If ``error_if_nonfinite`` is set and the norm is not finite.
+
+        Example::
+
+            norm = ring.clip_grad_norm_(1.0)
+            optimizer.step()
         """
-        run = self._session.running
-        if run is None:
+        loop = self._session.loop
+        if loop is None:
             raise UsageError(
                 "there is no gradient to clip", hint="call ring.clip_grad_norm_ in the loop over the steps"
             )
-        trained = run.with_gradients(None if parameters is None else list(parameters))
+        trained = loop.parameters_with_gradients(None if parameters is None else list(parameters))
         norm = torch.nn.utils.get_total_norm([p.grad for p in trained if p.grad is not None], norm_type)
         if error_if_nonfinite and not norm.isfinite():
             raise NotFinite(
@@ -186,50 +214,64 @@ class Ring:
         name: str = "",
         collate: Collate | None = None,
     ) -> dict[str, float]:
-        """Measure a dataset with all workers together: the same result, bit for bit, for any number of them.
+        """Evaluate a dataset on all workers together. The result is bitwise identical for any number of workers.
 
-        Every worker's script must come by, between two steps or after the last one. The dataset is cut into
-        micro-batches, which the workers share; what a worker that dies leaves is measured by the others. Buffers of
-        tracked modules and the states of random generators are as before afterwards; `model.eval()` is yours to call.
+        Every worker must call this at the same point, between two steps or after the last one. The workers share the
+        micro-batches, and take over those of a worker that fails. The buffers of tracked modules and the global random
+        generators are restored afterwards. Call ``model.eval()`` and ``model.train()`` yourself.
 
         Args:
-            dataset: map-style, or a `DataLoader` over one; equal on all workers.
-            measure: batch -> name -> mean over the micro-batch (a number, or a tensor with one element), or
-                (sum, count). Called without gradients, and with random numbers of the micro-batch's own.
-            micro_batch: samples a micro-batch; a loader has its own batch size.
-            name: shown in events; tells evaluations at one place apart (else they are counted).
-            collate: list of samples to batch.
+            dataset: A map-style dataset, or a ``DataLoader`` over one. It must be equal on all workers.
+            measure: Returns the metrics of a batch by name. Each is either the mean over the batch, as a number or a
+                tensor with one element, or a ``(sum, count)`` pair. It runs under ``torch.no_grad()``, with a seed that
+                is specific to the micro-batch.
+            micro_batch: The number of samples per micro-batch. It defaults to the batch size of a ``DataLoader``.
+            name: Identifies the evaluation in events and in ``--keep-best``.
+            collate: Converts a list of samples to a batch.
 
         Returns:
-            Means over the dataset, by name; a metric counts in the micro-batches that gave it.
+            The mean of each metric, over the micro-batches that returned it.
 
         Raises:
-            UsageError: called before the first step or inside the loop over micro-batches; wrong numbers; a metric that
-                is none.
+            UsageError: If called before the first step or inside the micro-batch loop, if an argument is invalid, or if
+                a metric is not a number.
+
+        Example::
+
+            def measure(batch):
+                x, y = batch
+                return {"accuracy": (model(x).argmax(1) == y).float().mean()}
+
+
+            accuracy = ring.evaluate(validation, measure, micro_batch=256)["accuracy"]
         """
-        run = self._session.running
-        self._session.look_after_loop()
-        if run is None:
+        evaluator = self._session.evaluator
+        self._session.finish_if_loop_was_left()
+        if evaluator is None:
             raise UsageError("ring.evaluate was called before ring.steps", hint="call it in the loop over the steps")
         dataset, size, collate = evaluated(dataset, micro_batch, collate)
-        return run.evaluate(dataset, measure, micro_batch=size, name=name, collate=collate)
+        return evaluator.evaluate(dataset, measure, micro_batch=size, name=name, collate=collate)
 
     def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
-        """Write a file with `torch.save`, on the lead only, whole or not at all; the others do nothing.
+        """Write a file atomically with :func:`torch.save` on the main process. Other workers do nothing.
 
-        A process that dies while it writes leaves the file that was there before. If the lead dies before it writes,
-        nobody writes this time: the next call does. What must survive without a gap is a checkpoint's business.
+        If the process dies while it writes, the previous file remains, and no other worker repeats the write. Use
+        checkpoints for state that must survive failures.
 
         Args:
-            value: as `torch.save` takes it.
-            path: the file; its folder is made if it is missing.
+            value: The object to save.
+            path: The file to write. Missing directories are created.
 
         Returns:
-            True on the worker that wrote.
+            Whether this worker wrote the file.
 
         Raises:
-            UsageError: called before the first step: nobody is the lead yet.
-            OSError: it cannot be written.
+            UsageError: If called before the first step, when no main process has been chosen.
+            OSError: If the file cannot be written.
+
+        Example::
+
+            ring.save(model.state_dict(), "output/model.pt")
         """
         if not self._session.members:
             raise UsageError(
@@ -238,27 +280,29 @@ class Ring:
             )
         if not self.lead:
             return False
-        save_file.save(value, path)
+        _save_atomically(value, path)
         return True
 
     def once(self, name: str) -> AbstractContextManager[bool]:
-        """Have something done by one worker of each machine, while the others wait: files prepared, a cache built.
+        """Run a block on one worker per machine while the others wait, for example to download a dataset.
 
-            with ring.once("tokens") as mine:
-                if mine:
-                    build("tokens.pt")
-
-        If that worker dies in the middle or raises, the next one gets True; who comes when it is done gets False, also
-        a worker that is started later in this run.
+        If that worker raises or dies inside the block, the next worker runs it. Once the block has completed, all
+        workers of this run on the machine skip it, including those that start later.
 
         Args:
-            name: tells several such places apart.
+            name: Distinguishes several such blocks.
 
         Returns:
-            A context manager that gives True to the one who is to do it.
+            A context manager whose value is whether this worker must do the work.
 
         Raises:
-            UsageError: there is no folder for temporary files.
+            UsageError: If the directory for temporary files is not writable.
+
+        Example::
+
+            with ring.once("tokens") as is_my_turn:
+                if is_my_turn:
+                    tokenize_corpus("tokens.pt")
         """
         if self._session.bus is None:
             return contextlib.nullcontext(True)
@@ -266,28 +310,28 @@ class Ring:
 
     @property
     def job(self) -> str:
-        """Name of the job; "solo" without a launcher."""
+        """The name of the job, or ``"solo"`` without a launcher."""
         return self._session.context.job
 
     @property
     def run(self) -> str:
-        """Name of the run, made of the time at which it began: for folders and loggers.
+        """The name of the run, which is derived from its start time. Use it to name directories and loggers.
 
-        The same on all workers from the first line on, on those that come later, and after a resume.
+        It is available before the first step, and it is the same on all workers and after a resume.
         """
         return self._session.run_name
 
     @property
     def id(self) -> str:
-        """This worker's id; "solo" without a launcher."""
+        """The ID of this worker, or ``"solo"`` without a launcher."""
         return self._session.context.worker
 
     @property
     def size(self) -> int:
-        """Workers in the ring now.
+        """The current number of workers in the ring. It changes with the membership.
 
         Raises:
-            UsageError: asked before the first step: nobody knows it yet.
+            UsageError: If accessed before the first step.
         """
         if not self._session.members:
             raise UsageError(
@@ -298,16 +342,19 @@ class Ring:
 
     @property
     def generation(self) -> int:
-        """Number of the present world; 0 before the first."""
-        run = self._session.running
-        return run.shared.state.generation if run is not None else 0
+        """The number of the current membership, which grows with each change. It is 0 before the first step."""
+        loop = self._session.loop
+        return loop.driver.state.generation if loop is not None else 0
 
     @property
     def lead(self) -> bool:
-        """True on exactly one worker of a world: the one to print and to save. After the run, of its last world.
+        """Whether this worker is the main process, which should write logs and files, like ``rank == 0`` in DDP.
+
+        It is true on exactly one worker at a time. The main process can change when the membership changes, so do not
+        cache this value. After training it reflects the final membership.
 
         Raises:
-            UsageError: asked before the first step: nobody is the lead yet.
+            UsageError: If accessed before the first step, when no main process has been chosen.
         """
         if not self._session.members:
             raise UsageError(
@@ -315,33 +362,65 @@ class Ring:
                 hint="load weights on every worker; make folders with exist_ok=True; `with ring.once(name) as mine:` "
                 "has one worker prepare something while the others wait",
             )
-        self._session.look_after_loop()
+        self._session.finish_if_loop_was_left()
         return self._session.lead == self.id
 
 
 def _is_a_script() -> bool:
-    """True if a script runs; at a prompt, in a notebook or under pytest people train as often as they like."""
+    """Return False in an interactive session, a notebook or pytest, where training repeatedly is allowed."""
     at_a_prompt = hasattr(sys, "ps1") or "ipykernel" in sys.modules
     return not at_a_prompt and "PYTEST_CURRENT_TEST" not in os.environ
 
 
 def join() -> Ring:
-    """Join the ring that `reknit run` has prepared; without a launcher, be a world of one.
+    """Join the job that ``reknit run`` started this process for. Without a launcher, train as a single worker.
 
     Raises:
-        StateError: this process has a session already.
-        UsageError: the script has trained already: one training a run.
-        ControlPlaneUnreachable: the broker does not answer.
+        StateError: If this process has already joined.
+        UnsupportedInRingMode: If the script has already finished a training. A run has only one.
+        ControlPlaneUnreachable: If the broker does not respond within ten minutes.
+
+    Example::
+
+        with reknit.join() as ring:
+            ring.track(model=model, optimizer=optimizer)
+            for step in ring.steps(dataset, micro_batch=32):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
     """
-    if not isinstance(current_session.current(), LeaseSession | None):
+    if isinstance(current_session.current(), Session):
         raise StateError("this process has joined already", hint="one reknit.join() at a time in a process")
     mode.select_ring("called reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
-    if current_session.trained() and (context is not None or _is_a_script()):
-        raise UnsupportedInRingMode("reknit.join was called again after a training that is over", hint=ONE_TRAINING)
+    if current_session.has_trained() and (context is not None or _is_a_script()):
+        raise UnsupportedInRingMode(
+            "reknit.join was called again after a training that is over", hint=ONE_TRAINING_PER_RUN
+        )
     sigterm.keep()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)
     session = Session(context)
-    current_session.become(session)
+    current_session.set_current(session)
     return Ring(session)
+
+
+class _FileAdapter:
+    """Gives a ``DurableFile`` the interface that ``torch.save`` expects."""
+
+    def __init__(self, file: DurableFile) -> None:
+        self._file = file
+
+    def write(self, data: bytes | memoryview) -> int:
+        self._file.write(data)
+        return len(data)
+
+    def flush(self) -> None:
+        """Do nothing, because this object has no buffer."""
+
+
+def _save_atomically(value: Any, path: str | os.PathLike[str]) -> None:
+    # A missing directory would otherwise crash each worker in turn as it becomes the main process.
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    with DurableFile(Path(path)) as file:
+        torch.save(value, cast(IO[bytes], _FileAdapter(file)))

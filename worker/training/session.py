@@ -1,75 +1,92 @@
-"""A script's session: what is tracked, the run, and the way to the bus; one session a process."""
+"""The session behind a ``Ring``: it holds the tracked objects and the broker connection, and builds the step loop."""
 
 from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
+
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.runtime import telemetry
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.runtime.errors import StateError, UnsupportedInRingMode, UsageError
+from reknit.worker.collective.transport import TransportChoice
+from reknit.worker.data import random_generators
 from reknit.worker.data.batches import Batches
 from reknit.worker.process.failure import Left, failure
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.event_sink import BusEventSink, EventSink
-from reknit.worker.ring.verification import Diverged
-from reknit.worker.state.tracked import Merge, Tracked
+from reknit.worker.ring.heartbeat import HeartbeatMeter
+from reknit.worker.ring.ring_thread import RingThread
+from reknit.worker.ring.step_timeline import Timeline
+from reknit.worker.ring.tasks import Result
+from reknit.worker.ring.verification import DataQueries, Diverged
+from reknit.worker.state import serialization
+from reknit.worker.state.serializability_check import Inspection
+from reknit.worker.state.snapshot import Snapshotter
+from reknit.worker.state.tracked import ROUNDS, Merge, Tracked
 
-from . import current_session
-from .gradient.multi_round_steps import Accumulation
-from .run_parts import drain_soon
+from . import current_session, untracked_state
+from .accumulation import Accumulation
+from .checkpointing import Checkpointer
+from .current_session import BROKER_TIMEOUT
+from .evaluation import Evaluator
+from .fault_injection import FaultInjector
+from .flat_buffer import FlatLayout, read_summary
+from .hooks import NonFiniteReporter, SampleOrderReporter
+from .job_client import JobClient, JobEventListener
+from .overlap import BackwardOverlap
+from .registration import Registration
+from .replica import Replica, ScriptState, StateDigests
+from .restore import Restorer, reject_tracked_copies
+from .script_checks import ScriptChecks
 from .step_api import Step
-from .training_loop import Run
+from .step_loop import StepLoop
 
-_FLUSH = 5.0
-_BROKER_PATIENCE = 600.0
-"""Seconds that a worker which starts while the broker is away waits for it: those that train go on meanwhile, and
-nobody could let it in."""
+_FLUSH_TIMEOUT = 5.0
 
-
-ONE_TRAINING = (
+ONE_TRAINING_PER_RUN = (
     "a run trains once: a worker that is replaced in the second training would begin with the first. Give each its own "
     "run: take the fold (or stage) from the arguments, and for fold in 0 1 2: reknit run --job fold$fold train.py $fold"
 )
 
 
-def _alone() -> WorkerContext:
-    """The context of a world of one; without a launcher nobody has read the settings."""
-    said = os.environ.get("REKNIT_VERIFY_WEIGHTS", "").strip().lower()
-    return WorkerContext(
-        endpoint=Endpoint(url=""),
-        job="solo",
-        run="solo",
-        node="solo",
-        worker="solo",
-        incarnation=1,
-        verify_weights=said not in {"0", "false", "no", "off"},
-        transport=os.environ.get("REKNIT_TRANSPORT", "").strip() or "tcp",
-    )
-
-
 class Session:
-    """What `join` makes; the process's `current_session`."""
+    """The state of a process from ``reknit.join()`` to the end of its ``with`` block.
+
+    Args:
+        context: The worker's configuration from its agent, or None for a single worker without a launcher.
+
+    Attributes:
+        slots: The number of slots that overrides the script's argument, or 0.
+        loop, evaluator: These exist once the script has called ``Ring.steps``.
+    """
+
+    has_ring = True
 
     def __init__(self, context: WorkerContext | None) -> None:
-        self.context = context or _alone()  # what the agent said, or that of a world of one
-        self.slots = self.context.slots  # of a step, whatever the script says; 0: as it says
-        self.tracked = Tracked()  # the tracked objects
-        self.running: Run | None = None  # the run, from `ring.steps` on
-        self.run_name = self.context.first_run or self.context.run
-        if context is None:
-            self.run_name = time.strftime("%Y%m%d-%H%M%S")
-        self.leaving = ""  # why this worker is to leave, "" while it is not
-        self.at_work = 0  # loops over leased shards that go on: they look at `leaving` between two of them
-        self.give_back: Callable[[], None] | None = None  # says that the last such loop was left
-        self._told: BaseException | None = None
-        self.bus: BusThread | None = None  # None in a world of one
+        self.context = context or _standalone_context()
+        self.slots = self.context.slots
+        self.run_name = time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
+        self.tracked = Tracked()
+        self.loop: StepLoop | None = None
+        self.evaluator: Evaluator | None = None
+        self.bus: BusThread | None = None
+        self.leave_reason = ""
+        self.open_leases = 0
+        self.return_shards: Callable[[], None] | None = None
+        self._generators: dict[str, Any] = {}
+        self._reported: BaseException | None = None
         self._sink: EventSink = EventSink()
         if context is not None:
-            began = time.time_ns()
+            started = time.time_ns()
             telemetry.setup(
                 "reknit-worker",
                 instance=context.worker,
@@ -78,124 +95,236 @@ class Session:
                 node=context.node,
                 worker=context.worker,
             )
-            telemetry.add(context.trace, "worker.start", context.asked_at or began, began)
+            telemetry.add(context.trace, "worker.start", context.asked_at or started, started)
             self.bus = BusThread(context.endpoint, context.worker)
-            self.bus.start(timeout=_BROKER_PATIENCE)
-            self._sink = BusEventSink(self.bus, context, join_start=began)
+            self.bus.start(timeout=BROKER_TIMEOUT)
+            self._sink = BusEventSink(self.bus, context, join_start=started)
 
     @property
     def members(self) -> tuple[str, ...]:
-        """Workers of the newest running world, in ring order, less the dead that its ring is closed over."""
-        if self.running is None:
-            return ()
-        return self.running.hearing.members if self.bus is not None else (self.context.worker,)
+        """The current workers in ring order. This is empty before the first step."""
+        return () if self.loop is None else self.loop.job.members
 
     @property
     def lead(self) -> str:
-        """The first of them; where scripts have ended the run by a `break`, the first of those that did."""
-        by = self.running.shared.state.ended_by if self.running is not None else frozenset()
-        return next((worker for worker in self.members if not by or worker in by), "")
+        """The main process: the first member or, if scripts ended the run with ``break``, the first one that did."""
+        ended_by = self.loop.driver.state.ended_by if self.loop is not None else frozenset()
+        return next((worker for worker in self.members if not ended_by or worker in ended_by), "")
 
     @property
     def slot(self) -> int:
-        """Slot that is being computed, -1 between two."""
-        return self.running.slots.slot if self.running is not None else -1
+        """The slot that the script is computing, or -1 between micro-batches."""
+        return self.loop.slot if self.loop is not None else -1
 
     def track(self, **objects: Any) -> None:
-        """See `Ring.track`."""
-        if self.running is not None:
+        """Implement :meth:`Ring.track`."""
+        if self.loop is not None:
             raise UsageError("ring.track must come before ring.steps", hint="track everything first, then run steps")
-        self.tracked.add(**objects)
+        generators = {name: value for name, value in objects.items() if random_generators.is_seedable(value)}
+        for name, generator in generators.items():
+            if self._generators.get(name, generator) is not generator:
+                raise StateError(
+                    f"{name} is tracked already, and is another object", hint="give each object its own name"
+                )
+        self.tracked.add(**{name: value for name, value in objects.items() if name not in generators})
+        self._generators |= generators
 
     def merge(self, name: str, how: str | Merge) -> None:
-        """See `Ring.merge`."""
-        if self.running is not None:
+        """Implement :meth:`Ring.merge`."""
+        if self.loop is not None:
             raise UsageError("ring.merge must come before ring.steps", hint="say it right after ring.track")
         self.tracked.merge(name, how)
 
-    def run(
-        self,
-        batches: Batches,
-        *,
-        done: int = 0,
-        accumulation: Accumulation | None = None,
-    ) -> Iterator[Step]:
-        """See `Ring.steps`."""
+    def run(self, batches: Batches, *, done: int, accumulation: Accumulation) -> Iterator[Step]:
+        """Implement :meth:`Ring.steps`."""
         if not 0 <= done <= batches.course.steps:
             raise UsageError(
                 f"{done} steps are done, of {batches.course.steps} in the run",
                 hint="say more epochs, or another `done`",
             )
-        if self.running is not None:
-            raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING)
+        if self.loop is not None:
+            raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
         if not self.tracked.modules:
             raise UsageError("nothing to train is tracked", hint="call ring.track(model=model, optimizer=optimizer)")
-        self.running = Run(
-            *(self.context, self.tracked, batches),
-            bus=self.bus,
-            sink=self._sink,
-            accumulation=accumulation,
-        )
-        current_session.begin_training()
-        if done:
-            self.running.go_on_from(done)
-        self.running.start()
-        if self.leaving:
-            self.running.leave(self.leaving)
-        return self.running.steps()
+        self.loop = self._build_loop(batches, accumulation, done)
+        self.evaluator = Evaluator(self.loop)
+        current_session.mark_training_started()
+        self.loop.job.start()
+        if self.leave_reason:
+            self.loop.job.request_leave(self.leave_reason)
+        return self.loop.steps()
 
-    def failed(self, error: BaseException) -> None:
-        """Say that the script raised, once, and where it was; it goes on only to its end."""
-        if self._told is error:
+    def _build_loop(self, batches: Batches, accumulation: Accumulation, done: int) -> StepLoop:
+        """Build the step loop. Each object depends only on those that are created before it."""
+        context, tracked, bus, schedule = self.context, self.tracked, self.bus, batches.course
+        optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
+
+        # The training state.
+        untracked_parameters = untracked_state.check_script(tracked, init_from=bool(context.init_from))
+        accumulation.wrap_optimizers(optimizers)
+        if accumulation.schedule:
+            tracked.add(**{ROUNDS: accumulation})
+            tracked.optional.add(ROUNDS)  # A checkpoint from a run without accumulation does not contain it.
+        tracked.prime()
+        tracked.begin()
+        if context.init_from:
+            reject_tracked_copies(tracked)
+        batches.declared_generators = random_generators.declared(self._generators, tracked.submodules(), tracked.others)
+        tracked.reseeded = batches.generators()
+        untracked = untracked_state.UntrackedVariables(tracked)
+        script_state = ScriptState(batches, untracked)
+        flat = FlatLayout(tracked, slots=schedule.slots, max_cached_views=schedule.slots + 8)
+        digests = StateDigests(tracked, flat)
+        snapshotter = Snapshotter(tracked, warm=2)
+
+        # The ring protocol.
+        transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])
+        data = DataQueries(
+            schedule.used, batches.samples, batches.order_of, batches.auditable, untracked.generator_names
+        )
+        driver = RingDriver(
+            context, self._sink, schedule, transport.buffer_shape(flat.shape), data=data, loss_of=_loss_of
+        )
+        batches.owned = driver.state.slots_of
+
+        # Saving and restoring.
+        checkpointer = Checkpointer(
+            driver,
+            tracked,
+            snapshotter,
+            (digests.weights, digests.optimizers) if context.verify_weights else None,
+            export_script=script_state.export,
+            export_ledger=driver.ledger.export,
+        )
+        restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)
+        # With `--init-from`, the initial weights are replaced, so their digest says nothing.
+        digest = 0 if context.init_from else serialization.digest(tracked) or 1
+        driver.send(ev.Initialized(digest, restorer.restorable_step()))
+        if done:
+            driver.send(ev.ResumeStepDeclared(done))
+
+        # The ring thread and the job.
+        registration = Registration(driver, tracked, batches, bus, accumulation.schedule)
+        ring_thread = RingThread(
+            driver,
+            transport=transport.create(driver.interrupted),
+            prepare_copy=snapshotter.ready,
+            find_checkpoint=restorer.restorable_step,
+        )
+        meter = HeartbeatMeter(driver, schedule)
+        faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
+        events = JobEventListener(driver, ring_thread, checkpointer, faults)
+        job = JobClient(
+            driver=driver, ring_thread=ring_thread, bus=bus, registration=registration, events=events, meter=meter
+        )
+
+        inspection = Inspection(tracked, job.print_on_main_process)
+        inspection.listen()
+        replica = Replica(
+            driver=driver,
+            tracked=tracked,
+            batches=batches,
+            flat=flat,
+            ledger=driver.ledger,
+            digests=digests,
+            script_state=script_state,
+            inspection=inspection,
+            checkpointer=checkpointer,
+            restorer=restorer,
+        )
+        overlaps = context.overlap and bus is not None and transport.supports_overlap
+        return StepLoop(
+            driver=driver,
+            job=job,
+            replica=replica,
+            batches=batches,
+            flat=flat,
+            transport=transport,
+            overlap=BackwardOverlap(flat, driver, print_notice, enabled=overlaps),
+            accumulation=accumulation,
+            meter=meter,
+            timeline=Timeline(self._sink.step, optimizers),
+            hooks=(
+                ScriptChecks(tracked, flat, untracked_parameters),
+                untracked,
+                SampleOrderReporter(driver, batches, driver.ledger),
+                NonFiniteReporter(driver),
+                *([faults] if context.chaos else []),
+            ),
+        )
+
+    def report_failure(self, error: BaseException) -> None:
+        """Publish that the script raised an exception, and at which step and slot. Each error is published once."""
+        if self._reported is error:
             return
-        self._told, run = error, self.running
-        if run is None:
-            event = failure(error, worker=self.context.worker, incarnation=self.context.incarnation)
+        self._reported, loop, worker = error, self.loop, self.context.worker
+        if loop is None:
+            event = failure(error, worker=worker, incarnation=self.context.incarnation)
         else:
-            if isinstance(error, Diverged):  # nobody knows since when: only a checkpoint was compared as a whole
-                run.replica.saving.recent.clear()
-            me, at = run.shared.state.incarnation, run.slots
+            if isinstance(error, Diverged):  # Only checkpoints are compared in full, so the snapshots may be wrong.
+                loop.replica.checkpointer.memory.clear()
+            incarnation = loop.driver.state.incarnation
             event = failure(
-                error, worker=self.context.worker, incarnation=me, step=at.step, slot=at.slot, samples=at.samples
+                error, worker=worker, incarnation=incarnation, step=loop.index, slot=loop.slot, samples=loop.samples
             )
         self._sink.post(event)
 
     def drain(self, reason: str) -> None:
-        """Leave at the next step boundary; may be called in a signal handler.
+        """Leave at the next step or shard boundary. This can be called from a signal handler.
 
         Raises:
-            SystemExit: the script has not begun its steps: there is nothing to finish.
+            Left: If the script is neither training nor processing a shard.
         """
-        self.leaving = reason or "asked to leave"
-        if self.running is None:
-            if self.at_work:
-                return
-            raise Left(self.leaving)
-        drain_soon(self.running, self.leaving)
+        self.leave_reason = reason or "asked to leave"
+        if self.loop is not None:
+            # The interrupted code may hold the locks that the request needs.
+            request = self.loop.job.request_leave
+            threading.Thread(target=request, args=(self.leave_reason,), name="drain", daemon=True).start()
+        elif not self.open_leases:
+            raise Left(self.leave_reason)
 
-    def left_loop(self) -> None:
-        """The script has left the loop over the steps, and well: see `Ending.left_loop`."""
-        if self.running is not None:
-            self.running.ending.left_loop(self.leaving)
+    def leave_loop(self) -> None:
+        """End this worker's part in the run gracefully. See :meth:`StepLoop.leave_loop`."""
+        if self.loop is not None:
+            self.loop.leave_loop(self.leave_reason)
 
-    def look_after_loop(self) -> None:
-        """Before the script does something behind its loop: is the run over, and who is the lead then?"""
-        if self.running is not None and self.running.broken_off and sys.exc_info()[0] is None:
-            self.left_loop()
+    def finish_if_loop_was_left(self) -> None:
+        """After a ``break``, agree on the end of the run, on which the main process and evaluations depend."""
+        if self.loop is not None and self.loop.left_early and sys.exc_info()[0] is None:
+            self.leave_loop()
 
     def close(self, *, failed: bool) -> None:
-        """End the session. After a failure a connection stays, so that the failure can be reported."""
-        if self.running is not None:
-            self.running.close()
-            if not failed and (self.leaving or self.running.stopping):
-                current_session.release()
-        if self.give_back is not None:
-            self.give_back()
+        """End the session. After a failure the broker connection stays open, so that the failure can be reported."""
+        if self.loop is not None:
+            self.loop.close()
+            if not failed and (self.leave_reason or self.loop.driver.state.stopping):
+                current_session.mark_left()
+        if self.return_shards is not None:
+            self.return_shards()
         if isinstance(self._sink, BusEventSink):
             self._sink.close()
         if failed and self.bus is not None:
             return
-        current_session.become(None)
+        current_session.set_current(None)
         if self.bus is not None:
-            self.bus.close(_FLUSH)
+            self.bus.close(_FLUSH_TIMEOUT)
             telemetry.flush()
+
+
+def _loss_of(result: Result) -> float | None:
+    return read_summary(result.shape, result.buffer).loss
+
+
+def _standalone_context() -> WorkerContext:
+    """Return the context of a single worker. No launcher has read the settings, so two of them are read here."""
+    verify = os.environ.get("REKNIT_VERIFY_WEIGHTS", "").strip().lower()
+    return WorkerContext(
+        endpoint=Endpoint(url=""),
+        job="solo",
+        run="solo",
+        node="solo",
+        worker="solo",
+        incarnation=1,
+        verify_weights=verify not in {"0", "false", "no", "off"},
+        transport=os.environ.get("REKNIT_TRANSPORT", "").strip() or "tcp",
+    )

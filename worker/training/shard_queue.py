@@ -1,7 +1,8 @@
-"""Leased shards that this worker has, and what it has yet to say of them. Pure: time comes in with the call.
+"""The queue of shards that are leased to this worker, and its unreported progress. This module is pure.
 
-Short shards are asked for some tenths of a second ahead, and told of together; a long one is asked for when the one
-before it is done. So a worker never waits for the log where that would be felt, and holds little that others could do.
+The worker requests short shards a fraction of a second ahead and reports them in batches. It requests a long shard only
+when the previous one is done. It therefore rarely waits for the broker, and holds few shards that other workers could
+process.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ import msgspec
 from reknit.events import FailedShard, Spans, Taken
 from reknit.leases import ranges
 
-AHEAD = 0.4  # seconds of work that it has in store
-MOST = 1024  # shards that it asks for at most
-TELL = 0.2  # seconds for which it keeps to itself what is done
-LONG = 1.0  # seconds on one shard after which it gives back those behind it
+PREFETCH_SECONDS = 0.4  # The amount of work to keep in the queue.
+MAX_REQUEST = 1024  # The maximum number of shards per request.
+REPORT_INTERVAL = 0.2  # The maximum time in seconds before a finished shard is reported.
+RETURN_AFTER = 1.0  # After this many seconds on one shard, the queued shards are returned.
 _SMOOTHING = 0.2
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What is to be told; fields are those of `ShardsReported`."""
+    """The fields of a ``ShardsReported`` event."""
 
     done: tuple[Taken, ...] = ()
     failed: tuple[FailedShard, ...] = ()
@@ -30,83 +31,85 @@ class Report(msgspec.Struct, frozen=True):
     want: int = 0
 
 
-class ShardsInHand:
-    """See the module."""
+class ShardQueue:
+    """Decides when to request, return and report shards. All times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self.begun: tuple[int, int] | None = None  # token and number of the shard that is worked on
+        self.current: tuple[int, int] | None = None  # The token and the number of the shard in progress.
         self._waiting: collections.deque[tuple[int, int]] = collections.deque()
         self._done: list[tuple[int, int]] = []
         self._failed: list[FailedShard] = []
-        self._since = 0.0  # when the one that is worked on was begun
-        self._untold = 0.0  # when the first one that is not told of was done
-        self._seconds = 0.0  # that a shard takes, smoothed; 0: none was done yet
-        self._asked = False
+        self._started_at = 0.0
+        self._unreported_since = 0.0
+        self._mean_seconds = 0.0  # The smoothed duration of a shard, or 0 before the first one has finished.
+        self._request_pending = False
 
-    def given(self, token: int, shards: Spans) -> None:
-        """More shards have come."""
+    def add(self, token: int, shards: Spans) -> None:
+        """Add shards that were granted."""
         self._waiting.extend((token, number) for number in ranges.numbers(shards))
-        self._asked = False
+        self._request_pending = False
 
-    def ask_again(self) -> None:
-        """Nobody has answered: the question may be lost."""
-        self._asked = False
+    def request_again(self) -> None:
+        """Allow a new request, because the previous one may have been lost."""
+        self._request_pending = False
 
     def begin(self, now: float) -> int | None:
-        """Return the next shard to work on; None if there is none here."""
+        """Start the next shard and return its number, or None if the queue is empty."""
         if not self._waiting:
             return None
-        self.begun, self._since = self._waiting.popleft(), now
-        return self.begun[1]
+        self.current, self._started_at = self._waiting.popleft(), now
+        return self.current[1]
 
     def finish(self, now: float, failure: str = "") -> tuple[int, int]:
-        """The shard is done, or has failed; returns its token and number."""
-        assert self.begun is not None
-        (token, number), self.begun = self.begun, None
-        took = now - self._since
-        self._seconds += (took - self._seconds) * (_SMOOTHING if self._seconds else 1.0)
+        """Finish the current shard, and return its token and number. A nonempty ``failure`` marks it failed."""
+        assert self.current is not None
+        (token, number), self.current = self.current, None
+        duration = now - self._started_at
+        self._mean_seconds += (duration - self._mean_seconds) * (_SMOOTHING if self._mean_seconds else 1.0)
         if not (self._done or self._failed):
-            self._untold = now
+            self._unreported_since = now
         if failure:
             self._failed.append(FailedShard(number=number, reason=failure, token=token))
         else:
             self._done.append((token, number))
         return token, number
 
-    def report(self, now: float, *, idle: bool = False, at_once: bool = False) -> Report | None:
-        """Return what is to be told now, None if that can wait.
+    def report(self, now: float, *, idle: bool = False, flush: bool = False) -> Report | None:
+        """Return the report to publish now, or None if it can wait.
 
         Args:
-            now: monotonic seconds.
-            idle: there is nothing to work on.
-            at_once: whatever is untold, and no question.
+            now: The current time.
+            idle: Whether the worker has nothing to process.
+            flush: Whether to report all progress immediately, without requesting more shards.
         """
-        want = 0 if self._asked or at_once else self._wanted(idle=idle)
+        want = 0 if self._request_pending or flush else self._request_size(idle=idle)
         returned: tuple[Taken, ...] = ()
-        if self.begun and self._waiting and now - self._since > LONG:
+        if self.current and self._waiting and now - self._started_at > RETURN_AFTER:
             returned = _by_token(self._waiting)
             self._waiting.clear()
-        untold = bool(self._done or self._failed)
-        if not (want or returned or (untold and (idle or at_once or now - self._untold >= TELL))):
+        unreported = bool(self._done or self._failed)
+        if not (
+            want or returned or (unreported and (idle or flush or now - self._unreported_since >= REPORT_INTERVAL))
+        ):
             return None
-        told = Report(_by_token(self._done), tuple(self._failed), returned, want)
+        report = Report(_by_token(self._done), tuple(self._failed), returned, want)
         self._done.clear()
         self._failed.clear()
         if want:
-            self._asked = True
-        return told
+            self._request_pending = True
+        return report
 
-    def _wanted(self, *, idle: bool) -> int:
-        """How many more to ask for now."""
-        store = min(MOST, int(AHEAD / self._seconds)) if self._seconds else 0
+    def _request_size(self, *, idle: bool) -> int:
+        """Return the number of shards to request now."""
+        target = min(MAX_REQUEST, int(PREFETCH_SECONDS / self._mean_seconds)) if self._mean_seconds else 0
         if idle:
-            return max(1, store)
-        # not behind one that takes long: its time is not in the mean yet
-        return store - len(self._waiting) if not self.begun and 2 * len(self._waiting) <= store else 0
+            return max(1, target)
+        # Request nothing during a shard. It may be a long one, which the mean does not reflect yet.
+        return target - len(self._waiting) if not self.current and 2 * len(self._waiting) <= target else 0
 
 
 def _by_token(shards: Iterable[tuple[int, int]]) -> tuple[Taken, ...]:
-    found: dict[int, list[int]] = {}
+    by_token: dict[int, list[int]] = {}
     for token, number in shards:
-        found.setdefault(token, []).append(number)
-    return tuple(Taken(token=token, shards=ranges.of(numbers)) for token, numbers in found.items())
+        by_token.setdefault(token, []).append(number)
+    return tuple(Taken(token=token, shards=ranges.of(numbers)) for token, numbers in by_token.items())

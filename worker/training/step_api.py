@@ -1,60 +1,78 @@
-"""One step as the script sees it: iterate for micro-batches, `backward` each, then step the optimizer."""
+"""The ``Step`` that a script iterates over, and the losses and metrics that it reports for each micro-batch.
+
+The gradient of a step is ``sum(n_i * grad(loss_i)) / sum(n_i)``, where ``n_i`` is the number of items that ``loss_i``
+is a mean over. By default, these items are the samples of the micro-batch.
+"""
 
 from __future__ import annotations
 
+import math
+import numbers
 import weakref
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+import msgspec
 import torch
 
+from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
+from reknit.worker.collective.means import Sums
+from reknit.worker.data.batches import Batches
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import one_line
 from reknit.worker.ring.step_timeline import Timeline
 
-from .losses_and_metrics import MicroBatch, Said, is_a_sum
+from .flat_buffer import StepSummary
 
 if TYPE_CHECKING:
-    from reknit.worker.data.batches import Batches
-
-    from .gradient.flat_buffer import Summary
-    from .loop_check import LoopCheck
+    from .hooks import StepHook
 
 
-class Loop(Protocol):
-    """What a step asks of the loop that it belongs to."""
+class _Loop(Protocol):
+    """The part of ``StepLoop`` that a step uses."""
 
     batches: Batches
-    check: LoopCheck
+    hooks: Sequence[StepHook]
     timeline: Timeline
 
-    def work_on(self, step: Step) -> Generator[Any]:
-        """Compute slots as they are handed out until the step's result is there; yields micro-batches."""
+    def micro_batches(self, step: Step) -> Generator[Any]:
+        """Yield this worker's micro-batches until the step's gradient is in place."""
 
 
 class Step:
-    """A step of the run.
+    """One optimizer step of a run. :meth:`Ring.steps` yields these objects.
 
-    Iterating yields this worker's micro-batches, and more of them if a peer dies meanwhile. When the loop ends, every
-    tracked parameter's `.grad` is the mean over the global batch, the same bits on every worker. Iterating again is a
-    further pass over the same micro-batches, all of them on each worker, with the weights as they are then.
+    Iterating over a step yields this worker's micro-batches. Their number varies: it can be zero, and it grows if
+    another worker fails during the step. When the iteration ends, the ``.grad`` of every tracked parameter is the mean
+    over the global batch, and it is bitwise identical on all workers.
+
+    Iterating again starts a *further pass* with the current weights, as L-BFGS and SAM need. In a further pass, every
+    worker computes all micro-batches of the step.
 
     Attributes:
-        index: number of the step, from 0 over all epochs. A worker that was left out for a while comes back later. Of a
-            step that takes several rounds it is that of the round: of the last one, once complete.
-        complete: the gradient is in place.
-        rounds, batch: how many rounds of slots the step has taken, and samples, once complete.
-        noise: with `GradientNoise`, samples of the batch at which chance weighs as much as the gradient, once complete.
-        metrics: global means of what was logged, once complete; a metric counts in the micro-batches that gave it.
-        nonfinite: (slot, sample ids) of the micro-batches whose gradient or loss held NaN or Inf, once complete.
-        generation: number of the world in which the step was completed, once complete.
-        passes: further passes since then.
-        broken: a further pass was left in its middle.
-        given: micro-batches that the script was handed.
+        index: The number of the step, counted from 0 over all epochs. It jumps forward when the worker syncs its state
+            from a peer. With ``accumulate`` it counts rounds, and is that of the last round once the step is complete.
+        complete: Whether the gradient is in place. The following attributes are set when it is.
+        rounds: The number of rounds that were accumulated.
+        batch: The number of samples in the global batch.
+        noise: With ``GradientNoise``, the estimated gradient noise scale in samples. Otherwise 0.
+        metrics: The global mean of each metric from :meth:`log`, over the micro-batches that logged it.
+        nonfinite: A ``(slot, sample IDs)`` pair for each micro-batch whose gradient or loss contained NaN or Inf.
+        generation: The generation of the membership in which the step was committed.
+        passes: The number of completed further passes.
+        broken: Whether the script abandoned a further pass after it had computed gradients in it.
+
+    Example::
+
+        for step in ring.steps(dataset, micro_batch=32):
+            for x, y in step:
+                step.backward(F.cross_entropy(model(x), y))
+            optimizer.step()
+            print(step.index, step.loss)
     """
 
-    def __init__(self, run: Loop, index: int) -> None:
+    def __init__(self, loop: _Loop, index: int) -> None:
         self.index = index
         self.complete = False
         self.rounds, self.batch, self.noise = 1, 0, 0.0
@@ -64,32 +82,32 @@ class Step:
         self.passes = 0
         self.broken = False
         self._loss: float | None = None
-        self._taken = False
-        self._bare = 0
-        self._doubt = ""
-        self._loop: weakref.ref[Generator[Any]] | None = None
+        self._has_gradient = False
+        self._slots_without_loss = 0
+        self._size_warning = ""
+        self._iterator: weakref.ref[Generator[Any]] | None = None
         self._error: Exception | None = None
-        self._run = run
-        self._slot: MicroBatch | None = None
+        self._loop = loop
+        self._slot: SlotRecorder | None = None
 
     @property
     def epoch(self) -> int:
-        """Epoch that the step belongs to."""
-        return self._run.batches.epoch_of(self.index)
+        """The epoch of the step, counted from 0."""
+        return self._loop.batches.epoch_of(self.index)
 
     @property
     def ends_epoch(self) -> bool:
-        """True for the last step of an epoch: where schedulers by epoch step. Of a stream, after its loop."""
-        return self._run.batches.ends_epoch(self.index)
+        """Whether this is the last step of its epoch. For a stream, read it after the micro-batch loop."""
+        return self._loop.batches.ends_epoch(self.index)
 
     @property
     def loss(self) -> float | None:
-        """Global mean loss once complete; None if no micro-batch took part.
+        """The mean loss over the global batch, or None if the step is incomplete or no micro-batch contributed.
 
         Raises:
-            UsageError: gradients came without `step.backward`, so that nobody has told a loss.
+            UsageError: If the gradients were computed without :meth:`backward`, so that no loss is known.
         """
-        if self._loss is None and self._taken:
+        if self._loss is None and self._has_gradient:
             raise UsageError(
                 f"the loss of step {self.index} is not known: its gradients came without step.backward",
                 hint="call step.backward(loss) in place of loss.backward()",
@@ -97,18 +115,18 @@ class Step:
         return self._loss
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield micro-batches until the step is complete; one that was begun and not gone on with comes again."""
-        before = self._loop() if self._loop is not None else None
-        if before is not None:
-            before.close()
-        loop = self._listened(self._run.work_on(self))
-        self._loop = weakref.ref(loop)  # one that the script has left ends at once
-        return loop
+        """Yield micro-batches until the step is complete. An abandoned micro-batch is yielded again."""
+        previous = self._iterator() if self._iterator is not None else None
+        if previous is not None:
+            previous.close()
+        iterator = self._record_error(self._loop.micro_batches(self))
+        self._iterator = weakref.ref(iterator)  # An iterator that the script abandons must be closed immediately.
+        return iterator
 
-    def _listened(self, loop: Generator[Any]) -> Generator[Any]:
-        """Note the error that ends the loop: the script may catch it, and be told of what follows from it only."""
+    def _record_error(self, iterator: Generator[Any]) -> Generator[Any]:
+        """Record the exception that ends the iteration, for the case that the script catches it."""
         try:
-            yield from loop
+            yield from iterator
         except Exception as error:
             self._error = error
             raise
@@ -121,59 +139,73 @@ class Step:
         scaler: torch.amp.GradScaler | None = None,
         **options: Any,
     ) -> None:
-        """Backpropagate a micro-batch's mean loss, and count it in the step's loss.
+        """Backpropagate the mean loss of the current micro-batch, and include it in :attr:`loss`.
 
-        May be called several times for one micro-batch. Without weights gradients and losses add up: terms of one loss.
-        With weights each call is a part of its own: the step's gradient is Σ weight · gradient / Σ weight over all.
+        You can call this several times per micro-batch. Calls without ``weight`` are terms of one loss, and they are
+        summed. Calls with ``weight`` are separate parts: the step's gradient is ``sum(weight * gradient) /
+        sum(weight)`` over all parts of all micro-batches.
 
         Args:
-            loss: scalar: the mean over the micro-batch's samples, or over `weight` things.
-            weight: how many things the loss is a mean over, if these are not the samples: tokens, pixels, boxes. With 0
-                the loss is left out, whatever it is.
-            scaler: what is backpropagated is the loss scaled by it; `step.loss` stays unscaled.
-            options: as `torch.Tensor.backward` takes them.
+            loss: A tensor with one element: the mean over the micro-batch's samples, or over ``weight`` items.
+            weight: The number of items, such as tokens or pixels, that the loss is a mean over. It defaults to the
+                number of samples. With 0, the loss is ignored even if it is NaN.
+            scaler: Scales the loss before the backward pass. :attr:`loss` remains unscaled.
+            **options: Passed to :meth:`torch.Tensor.backward`.
 
         Raises:
-            UsageError: called outside the loop over the micro-batches; the loss or its weight is no number.
+            UsageError: If called outside the micro-batch loop, if ``loss`` has several elements, or if ``weight`` is
+                not a finite, non-negative number.
+
+        Example::
+
+            for tokens, labels in step:
+                loss = F.cross_entropy(model(tokens).flatten(0, 1), labels.flatten())
+                step.backward(loss, weight=(labels != -100).sum())
         """
-        share = self._in_slot("step.backward").share(loss, weight)
-        if self._doubt and weight is None:
-            script_misuse.tell("size", self._doubt)
-        if not share:
+        factor = self._recorder("step.backward").add_loss(loss, weight)
+        if self._size_warning and weight is None:
+            script_misuse.tell("size", self._size_warning)
+        if not factor:
             return
-        own = loss if share == 1.0 else loss * share
-        if self.index < script_misuse.EARLY and is_a_sum(loss):
+        scaled = loss if factor == 1.0 else loss * factor
+        if self.index < script_misuse.EARLY and _is_sum_reduction(loss):
             script_misuse.tell(
                 "sum",
                 "the loss of a micro-batch is a sum, so the step's gradient depends on how the batch is cut; write "
                 "step.backward(loss / n, weight=n), with n the number of things that it is a sum over",
             )
-        timeline = self._run.timeline
+        timeline = self._loop.timeline
         timeline.mark("step.forward")
         try:
-            (own if scaler is None else scaler.scale(own)).backward(**options)
+            (scaled if scaler is None else scaler.scale(scaled)).backward(**options)
         except Exception:
-            self._in_slot("step.backward").broken = True
+            self._recorder("step.backward").broken = True
             raise
         timeline.mark("step.backward")
-        self._run.check.backpropagated(self.index)
+        for hook in self._loop.hooks:
+            hook.after_backward(self.index)
 
     def log(self, **metrics: Any) -> None:
-        """Note metrics of a micro-batch; after the step `step.metrics` holds their global means.
+        """Record metrics of the current micro-batch. When the step is complete, ``metrics`` has their global means.
 
         Args:
-            metrics: name -> mean over what the micro-batch's loss is a mean over (its samples, or the `weight` of
-                `backward`), or (sum, count). Numbers, or tensors with one element.
+            **metrics: Each value is either a mean over the same items as the micro-batch's loss, or a ``(sum, count)``
+                pair. Use numbers or tensors with one element.
 
         Raises:
-            UsageError: called outside the loop over the micro-batches, twice for one micro-batch, or not a number.
+            UsageError: If called outside the micro-batch loop, if a metric is logged twice for one micro-batch, or if a
+                value is not a number.
+
+        Example::
+
+            step.log(accuracy=(logits.argmax(1) == y).float().mean())
         """
-        slot = self._in_slot("step.log")
+        slot = self._recorder("step.log")
         for name, value in metrics.items():
             slot.log(name, value)
 
-    def _in_slot(self, call: str) -> MicroBatch:
-        if self._slot is None and self.complete and self._bare and call == "step.backward":
+    def _recorder(self, call: str) -> SlotRecorder:
+        if self._slot is None and self.complete and self._slots_without_loss and call == "step.backward":
             raise UsageError(
                 f"{call} was called when all micro-batches of step {self.index} had been read",
                 hint="compute each before the next is asked for: no list(step), nothing around it that reads ahead; "
@@ -187,14 +219,10 @@ class Step:
             )
         return self._slot
 
-    # ------------------------------------------------------------------------------------------- for the run
+    # The remaining members are for `StepLoop`. They are not part of the public API.
 
     def check_finished(self) -> None:
-        """The script wants the next step.
-
-        Raises:
-            UsageError: it has not come to the end of this one; names the error that it has caught, if that is known.
-        """
+        """Raise a ``UsageError`` unless the script has finished the micro-batch loop."""
         if self.complete and not self.broken:
             return
         if self._error is None:
@@ -211,36 +239,199 @@ class Step:
         ) from self._error
 
     @property
-    def failed(self) -> bool:
-        """A backward of the micro-batch has failed, and may have left a part of its gradient."""
+    def backward_failed(self) -> bool:
+        """Whether a backward pass of the current micro-batch raised, and may have left partial gradients."""
         return self._slot is not None and self._slot.broken
 
     @property
-    def left_out(self) -> bool:
-        """The script has said nothing of the micro-batch, or its backward has failed."""
+    def slot_skipped(self) -> bool:
+        """Whether the script reported no loss for the current micro-batch, or its backward pass raised."""
         slot = self._slot
-        return slot is not None and (slot.broken or not (slot.counted or slot.weighted))
+        return slot is not None and (slot.broken or not (slot.has_loss or slot.has_weight))
 
-    def begin_slot(self, size: int, doubt: str = "") -> None:
-        """A micro-batch of so many samples is handed to the script; `doubt`: to be said if it counts on that."""
-        self._doubt = doubt
-        self._slot = MicroBatch(size)
+    def begin_slot(self, size: int, size_warning: str = "") -> None:
+        """Start a micro-batch of ``size`` samples. ``size_warning`` is printed if a loss relies on that size."""
+        self._size_warning = size_warning
+        self._slot = SlotRecorder(size)
 
-    def end_slot(self) -> Said:
-        """The script is done with the micro-batch: return what it has said of it."""
+    def end_slot(self) -> SlotReport:
+        """End the current micro-batch, and return the loss and the metrics that the script reported."""
         assert self._slot is not None
         slot, self._slot = self._slot, None
-        self._bare += not slot.counted
-        return slot.said()
+        self._slots_without_loss += not slot.has_loss
+        return slot.report()
 
-    def take(
+    def set_result(
         self,
-        summary: Summary | None,
+        summary: StepSummary | None,
         metrics: Mapping[str, float],
         nonfinite: tuple[tuple[int, tuple[int, ...]], ...],
     ) -> None:
-        """What the micro-batches have come to; without a summary the loss is what it was."""
+        """Store the global loss and metrics. Without a summary, the loss remains unchanged."""
         if summary is not None:
-            self._loss, self._taken = summary.loss, summary.taken > 0
+            self._loss, self._has_gradient = summary.loss, summary.weight > 0
         self.metrics = dict(metrics)
         self.nonfinite = nonfinite
+
+
+_SUM_REDUCTION = 2
+"""The value that autograd saves for a loss with ``reduction="sum"``."""
+
+
+class SlotReport(msgspec.Struct, frozen=True):
+    """The loss and the metrics of one micro-batch."""
+
+    loss: float | None  # The mean loss, or None if the script reported none.
+    weight: float  # The number of items that the loss is a mean over. 0 excludes the micro-batch.
+    scale: float  # The factor for the gradient: the weight of the first loss, relative to which the others are scaled.
+    metrics: Sums  # The sum and the weight, by name.
+
+
+class SlotRecorder:
+    """Records the losses and metrics that the script reports for a micro-batch of ``size`` samples."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._terms: list[torch.Tensor] = []
+        self._parts: list[tuple[torch.Tensor, float]] = []
+        self._metrics: dict[str, tuple[float, float | None]] = {}
+        self._zero_weight = False
+        self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
+
+    @property
+    def has_weight(self) -> bool:
+        """Whether the script has passed a weight with any loss."""
+        return bool(self._parts) or self._zero_weight
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether the script has reported a loss with a nonzero weight."""
+        return bool(self._parts or self._terms)
+
+    def add_loss(self, loss: torch.Tensor, weight: Any) -> float:
+        """Record a loss, and return the factor by which to multiply it before the backward pass.
+
+        A factor of 0 means that the loss is a mean over no items. It is usually NaN and must not be backpropagated.
+        """
+        if loss.numel() != 1:
+            raise UsageError(
+                f"the loss is a tensor of shape {tuple(loss.shape)}, not one number",
+                hint="give the mean over the micro-batch: step.backward(loss.mean())",
+            )
+        if weight is None:
+            if not self._size:
+                return 0.0
+            self._terms.append(loss.detach())
+            self._check()
+            return 1.0
+        items = to_float("weight", weight, "argument")
+        if not (math.isfinite(items) and items >= 0):
+            raise UsageError(
+                f"the weight of a loss is {items:g}", hint="give how many things the loss is a mean over: 0 or more"
+            )
+        if not items:
+            self._zero_weight = True
+            return 0.0
+        self._parts.append((loss.detach(), items))
+        self._check()
+        return items / self._parts[0][1]
+
+    def log(self, name: str, value: Any) -> None:
+        """Record a metric, which is either a mean or a ``(sum, count)`` pair."""
+        if name in self._metrics:
+            raise UsageError(
+                f"the metric {name!r} was logged twice in one micro-batch",
+                hint="log the mean over the micro-batch, once",
+            )
+        if isinstance(value, tuple):
+            if len(value) != 2:
+                raise UsageError(f"the metric {name!r} is a tuple of {len(value)}", hint="give (sum, count)")
+            self._metrics[name] = to_float(name, value[0]), to_float(name, value[1])
+        else:
+            self._metrics[name] = to_float(name, value), None
+
+    def report(self) -> SlotReport:
+        """Return the combined loss and metrics."""
+        if self.broken:
+            return SlotReport(None, 0.0, 0.0, {})
+        if self._parts:
+            weight, scale = _ordered_sum(n for _, n in self._parts), self._parts[0][1]
+            loss = _ordered_sum(float(part) * n for part, n in self._parts) / weight if len(self._parts) > 1 else None
+            loss = float(self._parts[0][0]) if loss is None else loss
+            loss = _ordered_sum((loss, *(float(term) for term in self._terms)))
+        else:
+            weight = scale = 0.0 if self._zero_weight else float(self._size)
+            loss = _ordered_sum(float(term) for term in self._terms) if self._terms else None
+        metrics = {}
+        for name, (value, count) in self._metrics.items():
+            if count is not None:
+                metrics[name] = value, count
+            elif weight:  # A mean over no items is NaN, and is excluded.
+                metrics[name] = value * weight, weight
+        return SlotReport(loss if weight else None, weight, scale, metrics)
+
+    def _check(self) -> None:
+        if self._terms and len(self._parts) > 1:
+            raise UsageError(
+                "of the losses of one micro-batch some have a weight and some have none",
+                hint="give each part of the micro-batch its weight; of the terms of one loss only one needs it",
+            )
+
+
+def _is_sum_reduction(loss: torch.Tensor) -> bool:
+    """Return whether the loss, or one of its terms, comes from a torch loss function with ``reduction="sum"``."""
+    todo = [loss.grad_fn]
+    for _ in range(8):
+        node = todo.pop() if todo else None
+        if node is None:
+            return False
+        if _torch_compat.loss_reduction(node) == _SUM_REDUCTION:
+            return True
+        if type(node).__name__ in {"AddBackward0", "SubBackward0"}:
+            todo += [before for before, _ in node.next_functions]
+    return False
+
+
+def _ordered_sum(values: Any) -> float:
+    """Add the values from left to right. The rounding of the built-in ``sum`` depends on the Python version."""
+    total = 0.0
+    for value in values:
+        total += value
+    return total
+
+
+def to_float(name: str, value: Any, kind: str = "metric") -> float:
+    """Convert a number or a one-element tensor to a float without rounding. ``name`` and ``kind`` are for errors."""
+    if isinstance(value, torch.Tensor):
+        if value.numel() == 1 and not value.is_complex():
+            return float(value.detach().item())
+        description = f"a {'complex ' if value.is_complex() else ''}tensor of shape {tuple(value.shape)}"
+    elif isinstance(value, numbers.Real):  # This includes bool and NumPy's scalars.
+        return float(value)
+    else:
+        description = f"a {type(value).__name__}"
+    raise UsageError(
+        f"the {kind} {name!r} is {description}, not a number",
+        hint="give a float, or a tensor with one element"
+        + (": the mean over the micro-batch, or (sum, count)" if kind == "metric" else ""),
+    )
+
+
+def to_sums(measured: Any, samples: int) -> Sums:
+    """Convert the metrics that a ``measure`` function returned for ``samples`` samples to sums and weights."""
+    if not isinstance(measured, Mapping):
+        raise UsageError(
+            f"measure returned a {type(measured).__name__}, not a dict",
+            hint='return the means over the micro-batch: {"accuracy": 0.5}',
+        )
+    sums = {}
+    for name, value in measured.items():
+        if not isinstance(name, str):
+            raise UsageError(f"measure returned the name {name!r}, which is no text")
+        if isinstance(value, tuple):
+            if len(value) != 2:
+                raise UsageError(f"the metric {name!r} is a tuple of {len(value)}", hint="give (sum, count)")
+            sums[name] = (to_float(name, value[0]), to_float(name, value[1]))
+        else:
+            sums[name] = (to_float(name, value) * samples, float(samples))
+    return sums

@@ -1,7 +1,8 @@
-"""Checks for state that a script has not passed to ``ring.track``.
+"""The check for state that a script has not passed to ``ring.track``.
 
-Only tracked objects are sent to joining workers and saved in checkpoints. The checks in this module never transfer or
-modify anything. They go by the types and values of live objects, and their only result is an error or a warning.
+Only tracked objects are sent to joining workers and saved in checkpoints. This is the only module that reads the
+variables of the script's frames. It goes by the types and values of live objects, it never transfers, seeds or modifies
+anything, and its only result is an error message or a warning.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import collections
 import contextlib
 import enum
 import re
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -23,27 +25,50 @@ from torch.optim.lr_scheduler import LRScheduler
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import some
+from reknit.worker.data import random_generators
 from reknit.worker.process import script_misuse
-from reknit.worker.process.object_walker import is_user_class, variables, walk
+from reknit.worker.process.object_walker import is_user_class, walk
 from reknit.worker.process.script_snapshot import is_the_users
 from reknit.worker.state.serializability_check import belongs
 from reknit.worker.state.tracked import Tracked
+
+from .hooks import StepHook
 
 MAX_NAMES = 8
 """The number of names that a message lists."""
 TRACK_HINT = "keep such values in a reknit.Values object and pass it to ring.track"
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, enum.Enum, np.generic)
 _CONTAINERS = (dict, list, tuple, SimpleNamespace, argparse.Namespace)
+_MAX_FRAMES = 6
 _MAX_HASHED_BYTES = 1 << 16
 
 
-def script_variables(frame: FrameType | None) -> dict[str, Any]:
+def _script_variables() -> dict[str, Any]:
     """Return the variables of the script that runs the step loop, or none if one of reknit's Trainers runs it."""
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001 - It is documented.
     while frame is not None and frame.f_globals.get("__name__", "").startswith("reknit.worker.training."):
         frame = frame.f_back
     if frame is None or frame.f_globals.get("__name__", "").startswith("reknit."):
         return {}
-    return variables(frame)
+    found: dict[str, Any] = {}
+    for _ in range(_MAX_FRAMES):
+        main_globals = frame.f_globals if frame.f_globals.get("__name__") == "__main__" else {}
+        for name, value in (*frame.f_locals.items(), *main_globals.items()):
+            if not name.startswith("__"):
+                found.setdefault(name, value)  # An inner variable hides an outer one.
+        if frame.f_code.co_name == "<module>" or frame.f_back is None:
+            break
+        frame = frame.f_back
+    return found
+
+
+def check_script(tracked: Tracked, *, init_from: bool) -> dict[str, torch.Tensor]:
+    """Check the script's variables before the first step. See :func:`check_optimizers` for the result."""
+    script = _script_variables()
+    untracked_parameters = check_optimizers(tracked, script)
+    if init_from and (modules := untracked_modules(tracked, script)):
+        script_misuse.print_notice(f"--init-from does not change modules that are not tracked: {', '.join(modules)}")
+    return untracked_parameters
 
 
 def check_optimizers(tracked: Tracked, script: Mapping[str, Any]) -> dict[str, torch.Tensor]:
@@ -51,7 +76,7 @@ def check_optimizers(tracked: Tracked, script: Mapping[str, Any]) -> dict[str, t
 
     Returns:
         The parameters, by name, of optimizers that update no tracked parameter. Such an optimizer may be left over from
-        earlier work, so ``LoopCheck`` rejects it only if one of these parameters receives a gradient.
+        earlier work, so ``ScriptChecks`` rejects it only if one of these parameters receives a gradient.
 
     Raises:
         UsageError: If an optimizer, a scheduler or a scaler is not tracked.
@@ -139,26 +164,52 @@ class ChangeDetector:
         return found
 
 
-class UntrackedVariables:
+class UntrackedVariables(StepHook):
     """Names the untracked variables of a script that change between steps.
 
     A worker that skips steps, because the run was resumed or the worker received a peer's state, has outdated values of
     these variables and prints a warning. Snapshots and checkpoints carry the names, so that the warning also covers a
     variable that changed only in the skipped steps. Other workers name them only when they disagree with their peers.
-
-    Args:
-        script: The script's variables before the first step.
-        tracked: The tracked objects.
+    A random generator that reknit does not reseed is named as soon as the script has drawn from it.
     """
 
-    def __init__(self, script: Mapping[str, Any], tracked: Tracked) -> None:
-        self._detector = ChangeDetector(script, tracked)
-        self._resumed_step = 0
+    def __init__(self, tracked: Tracked) -> None:
+        self._tracked = tracked
+        self._detector = ChangeDetector({}, tracked)
+        self._generators: dict[str, str] = {}  # The type of each generator that is not reseeded, by its path.
+        self._steps_done = self._resumed_step = 0
         self._warned: set[str] = set()
 
-    def check(self, script: Mapping[str, Any]) -> list[str]:
+    def start(self) -> None:
+        """Record the script's variables before the first step."""
+        script, ignored = _script_variables(), _tracked_ids(self._tracked)
+        self._detector = ChangeDetector(script, self._tracked)
+        self._generators = {
+            path: random_generators.kind_of(value)
+            for path, value in _named(script, 2, _is_user_data)
+            if random_generators.is_seedable(value) and id(value) not in ignored
+        }
+
+    def after_step(self, _step: int) -> None:
+        """Check the variables if that is due."""
+        self._steps_done += 1
+        if is_check_due(self._steps_done):
+            self.check()
+
+    def generator_names(self) -> list[str]:
+        """Describe the generators that are not reseeded, for a message about a slot that is not reproducible."""
+        return [f"the script's {path} ({kind})" for path, kind in self._generators.items()]
+
+    def check(self) -> list[str]:
         """Compare the script's variables with their initial values, and return all that are known to change."""
-        names = self._detector.compare(script)
+        names = self._detector.compare(_script_variables())
+        for path in filter(self._generators.__contains__, names):
+            script_misuse.tell(
+                f"generator {path}",
+                f"warning: the script draws from the random generator {path}, which is not tracked, so the results "
+                "can depend on the number of workers and on failures. Pass it to ring.track, which reseeds it for "
+                "each micro-batch",
+            )
         if self._resumed_step > 0:
             self._warn(names)
         return sorted({*self._detector.changed, *self._warned})
@@ -169,7 +220,7 @@ class UntrackedVariables:
         self._warn([*changed, *self._detector.changed])
 
     def _warn(self, names: Iterable[str]) -> None:
-        if new := sorted(set(names) - self._warned):
+        if new := sorted(set(names) - self._warned - self._generators.keys()):
             self._warned.update(new)
             listed = some(new, MAX_NAMES)
             script_misuse.tell(
@@ -220,6 +271,7 @@ def _is_user_data(value: Any) -> bool:
 
 def _tracked_ids(tracked: Tracked) -> set[int]:
     parts: Iterable[Any] = (
+        *tracked.reseeded,
         *tracked.submodules().values(),
         *(place.tensor for place in tracked.places()),
         *(value for _, _, value in walk(tracked.others, 2, lambda one: not type(one).__module__.startswith("reknit."))),
@@ -240,6 +292,8 @@ def _fingerprint(value: Any, ignored: Collection[int]) -> object:  # noqa: PLR09
         return [_fingerprint(tensor, ignored) for tensor in tensors if id(tensor) not in ignored]
     if isinstance(value, np.ndarray):
         return xxhash.xxh3_64_intdigest(value.tobytes()) if value.nbytes <= _MAX_HASHED_BYTES else id(value)
+    if random_generators.is_seedable(value):
+        return random_generators.state_digest(value)
     if isinstance(value, collections.deque):
         return len(value), _fingerprint(value[-1], ignored) if value else None
     if isinstance(value, dict | list | tuple | set):

@@ -109,7 +109,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     format: int = 1  # version of this record
     layout: Layout  # where the tensors lie
     chunk_bytes: int  # size of a chunk, the last one excepted
-    script: bytes = b""  # See `worker/training/stream_position_state.py`.
+    script: bytes = b""  # See `worker/training/replica.py`.
 
     @property
     def chunks(self) -> int:

@@ -31,7 +31,7 @@ from reknit.sampling.micro_batch_assignment import split
 from reknit.worker.collective.step_agreement import Plan, Settled, StepRequests, merge, relieved
 from reknit.worker.ring import recovery
 from reknit.worker.ring.protocol import LAST_CHECKPOINT_TIMEOUT
-from reknit.worker.training.checkpoint.main_thread_copies import HEIRS
+from reknit.worker.training.checkpointing import STANDBY_WRITERS
 from support.membership.fake_cluster import Town
 from support.membership.process_model import Copy, Process
 
@@ -173,7 +173,7 @@ class Workers(Town):
             return
         mine = assign(file_numbers(2), copy.writers).get(process.name, ())
         self._write(process, copy, mine)
-        if not mine and process.name in copy.writers[: 1 + HEIRS]:
+        if not mine and process.name in copy.writers[: 1 + STANDBY_WRITERS]:
             held = CheckpointHeld(
                 checkpoint=copy.checkpoint,
                 step=copy.step,

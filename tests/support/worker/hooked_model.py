@@ -13,11 +13,11 @@ from reknit.events import Range
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.ring import events as ev
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.gradient.backward_hooks import DRY_RUNS, STEADY, Arrivals
-from reknit.worker.training.gradient.flat_buffer import Flat
+from reknit.worker.training.flat_buffer import FlatLayout
+from reknit.worker.training.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
 from support.ring.exchange import exchange
 
-LEARNING = STEADY + DRY_RUNS
+LEARNING = STABLE_SLOTS + DRY_RUNS
 WIDTH = 192
 Script = Callable[[nn.Module, int], None]
 """What a script does with a micro-batch: forward, backward, and what else it likes; gets the slot's number."""
@@ -28,13 +28,13 @@ class Desk:
 
     def __init__(self, model: nn.Module, slots: int = 1, *, enabled: bool = True) -> None:
         self.model = model
-        self.flat = Flat(Tracked(model=model))
+        self.flat = FlatLayout(Tracked(model=model))
         self.shared = exchange("a", self.flat.shape, slots=slots, total=1000)
         self.stock(slots)
         self.said: list[str] = []
         self.broken: list[int] = []
         self.shared.network.abort_links = lambda before: self.broken.append(before - 1)
-        self.arrivals = Arrivals(self.flat, self.shared, self.said.append, enabled=enabled)
+        self.overlap = BackwardOverlap(self.flat, self.shared, self.said.append, enabled=enabled)
         self.slots = slots
         self.step = -1
         self.given: list[int] = []
@@ -53,20 +53,20 @@ class Desk:
         """Run one slot; what was handed in."""
         torch.manual_seed(1000 * self.step + slot)
         self.flat.begin_slot()
-        self.arrivals.begin(self.step, slot, full=full)
+        self.overlap.begin(self.step, slot, full=full)
         script(self.model, self.step)
         self.given.append(self.looked())
-        if self.flat.look():
-            self.arrivals.renew()
+        if self.flat.update_layout():
+            self.overlap.layout_changed()
             self.shared.send(ev.SlotShapeChanged(self.flat.shape))
             self.cut = self.flat.shape.chunks()
             self.stock(self.slots)
-        buffer, copied = self.arrivals.end()
+        buffer, copied = self.overlap.end()
         out = self.shared.pool.take() if buffer is None else buffer
         weight = 1.0 if full else 0.5
         self.flat.collect(out, weight=weight, scale=weight, loss=1.5, counts=4, copied=copied)
         self.shared.send(ev.SlotComputed(self.step, slot, out))
-        self.arrivals.handed_in()
+        self.overlap.submitted()
         return out
 
     def stock(self, slots: int) -> None:
@@ -89,13 +89,13 @@ class Desk:
 def expected(model: nn.Module, script: Script, steps: int) -> list[bytes]:
     """The same without any of it."""
     model = copy.deepcopy(model)
-    flat = Flat(Tracked(model=model))
+    flat = FlatLayout(Tracked(model=model))
     found = []
     for step in range(steps):
         torch.manual_seed(1000 * step)
         flat.begin_slot()
         script(model, step)
-        flat.look()
+        flat.update_layout()
         out = np.zeros(flat.shape.nbytes, np.uint8)
         flat.collect(out, weight=1.0, scale=1.0, loss=1.5, counts=4)
         found.append(out.tobytes())

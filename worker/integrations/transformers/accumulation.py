@@ -16,10 +16,10 @@ from typing import Any, Literal
 import torch
 
 from reknit.runtime.errors import UnsupportedInRingMode
-from reknit.worker.data.batches import seed_all
+from reknit.worker.data.random_generators import seed_all
 from reknit.worker.integrations.accumulation_steps import MicroBatches
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.evaluation.evaluation import untouched
+from reknit.worker.training.module_buffers import preserve_buffers_and_rng
 from reknit.worker.training.step_api import Step
 
 from . import _compat
@@ -109,7 +109,7 @@ def scaling_of(trainer: Any, model: torch.nn.Module, inputs: Any) -> Scaling:
 
 def _losses(trainer: Any, model: torch.nn.Module, inputs: Any, items: Any) -> list[float]:
     found: list[float] = []
-    with _tried(trainer, found), untouched(Tracked(model=model)):
+    with _tried(trainer, found), preserve_buffers_and_rng(Tracked(model=model)):
         seed_all(0)
         trainer.training_step(model, dict(inputs) if isinstance(inputs, dict) else inputs, items)
     return found

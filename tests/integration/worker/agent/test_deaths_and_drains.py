@@ -31,7 +31,7 @@ class Current:
     def drain(self, reason):
         print("drain", reason, flush=True)
         asked.set()
-current_session.become(Current())
+current_session.set_current(Current())
 print("runs", flush=True)
 while not asked.wait(0.05):
     pass

@@ -169,9 +169,9 @@ def test_a_sessions_connection_reports_the_failure(make_agent: Make, tmp_path: P
         from reknit.worker.training import current_session
         class Current:
             bus = None
-            def failed(self, error):
+            def report_failure(self, error):
                 open("told.txt", "w").write(repr(error))
-        current_session.become(Current())
+        current_session.set_current(Current())
         raise ValueError("boom")
         """
     ).submit()

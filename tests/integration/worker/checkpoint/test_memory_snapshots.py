@@ -12,9 +12,9 @@ from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.process.memory import NodeMemory, Sealed
 from reknit.worker.state import serialization
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.checkpoint import memory_snapshots
-from reknit.worker.training.checkpoint.first_state import counts
-from reknit.worker.training.checkpoint.memory_snapshots import MemorySnapshots
+from reknit.worker.training import memory_snapshots
+from reknit.worker.training.memory_snapshots import MemorySnapshots
+from reknit.worker.training.restore import is_in_lineage
 from support.ring.exchange import context
 from support.ring.rings import wait_until
 
@@ -28,20 +28,20 @@ class Worker:
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.tracked = Tracked(model=self.model, optimizer=self.optimizer)
         told = context("w", run=run, memory=memory.paths)
-        self.recent = MemorySnapshots(told, self.tracked, lambda: b"ledger", lambda: b"script")
+        self.snapshots = MemorySnapshots(told, self.tracked, lambda: b"ledger", lambda: b"script")
 
     def train(self, step: int, *, commits: bool = True) -> None:
         """Step `step`, which begins with a copy if one is due."""
-        self.recent.begin(step, Committed(step - 1, 1, (), Settled(owners=()), 70 + step, 0))
+        self.snapshots.begin(step, Committed(step - 1, 1, (), Settled(owners=()), 70 + step, 0))
         self.model(torch.randn(4, 50)).square().sum().backward()
-        self.recent.wait()
+        self.snapshots.wait()
         if commits:
-            self.recent.committed(step)
+            self.snapshots.committed(step)
             self.optimizer.step()
 
     def die(self) -> None:
         """Let go of what a process that ends lets go of."""
-        self.recent._files[0].lock(fcntl.LOCK_UN)
+        self.snapshots._files[0].lock(fcntl.LOCK_UN)
 
     def train_until_copied(self, step: int = 1) -> int:
         """Train on until there is a copy of `step` or later; returns the next step."""
@@ -52,7 +52,7 @@ class Worker:
             digests[step] = serialization.digest(self.tracked)
             self.train(step)
             step += 1
-            sealed = self.recent.newest()
+            sealed = self.snapshots.newest()
             return sealed is not None and sealed.step >= min(digests)
 
         wait_until(copied, what="a copy")
@@ -62,7 +62,9 @@ class Worker:
 
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> NodeMemory:
-    monkeypatch.setattr(memory_snapshots, "SHARE", 1000.0)  # each step is copied, as soon as the one before is sealed
+    monkeypatch.setattr(
+        memory_snapshots, "MAX_OVERHEAD", 1000.0
+    )  # each step is copied, as soon as the one before is sealed
     return NodeMemory()
 
 
@@ -71,9 +73,9 @@ def test_another_worker_of_the_node_has_the_same_bits(memory: NodeMemory) -> Non
     one.train_until_copied()
     other = Worker(memory, 2)
     with pytest.raises(LookupError, match="being replaced"):
-        other.recent.load()
+        other.snapshots.load()
     one.die()
-    sealed, script, ledger = other.recent.load()
+    sealed, script, ledger = other.snapshots.load()
     assert serialization.digest(other.tracked) == one.digests[sealed.step]
     assert (sealed.chain, script, ledger) == (70 + sealed.step, b"script", b"ledger")
 
@@ -81,13 +83,13 @@ def test_another_worker_of_the_node_has_the_same_bits(memory: NodeMemory) -> Non
 def test_a_state_whose_step_was_not_committed_does_not_count(memory: NodeMemory) -> None:
     one = Worker(memory, 1)
     step = one.train_until_copied()
-    before = one.recent.newest()
-    wait_until(lambda: one.recent._copy is None, what="the last one is sealed")
-    before = one.recent.newest()
+    before = one.snapshots.newest()
+    wait_until(lambda: one.snapshots._pending is None, what="the last one is sealed")
+    before = one.snapshots.newest()
     one.train(step, commits=False)
-    assert one.recent.newest() == before
-    one.recent.forget()  # another state was loaded: this one was not the run's
-    assert one.recent.newest() is None
+    assert one.snapshots.newest() == before
+    one.snapshots.discard()  # another state was loaded: this one was not the run's
+    assert one.snapshots.newest() is None
 
 
 def test_only_one_worker_of_a_node_copies(memory: NodeMemory) -> None:
@@ -95,20 +97,20 @@ def test_only_one_worker_of_a_node_copies(memory: NodeMemory) -> None:
     one.train_until_copied()
     for step in range(5):
         other.train(step)
-    assert other.recent._copy is None
-    other.recent.forget()
-    assert other.recent.newest() is not None, "it has written nothing that it could take back"
+    assert other.snapshots._pending is None
+    other.snapshots.discard()
+    assert other.snapshots.newest() is not None, "it has written nothing that it could take back"
 
 
 def test_who_goes_on_from_its_own_copy_is_still_the_only_one_that_copies(memory: NodeMemory) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     step = one.train_until_copied()
-    wait_until(lambda: one.recent._copy is None, what="the last one is sealed")
-    one.recent.load()
+    wait_until(lambda: one.snapshots._pending is None, what="the last one is sealed")
+    one.snapshots.load()
     for later in range(step, step + 5):
         other.train(later)
-    assert other.recent._copy is None
-    assert other.recent._preparing is None
+    assert other.snapshots._pending is None
+    assert other.snapshots._preparing is None
 
 
 def test_weights_that_are_not_finite_and_other_runs_are_passed_over(memory: NodeMemory) -> None:
@@ -118,8 +120,8 @@ def test_weights_that_are_not_finite_and_other_runs_are_passed_over(memory: Node
     one.train_until_copied()
     one.die()
     with pytest.raises(LookupError, match="NaN"):
-        Worker(memory, 2).recent.load()
-    assert Worker(memory, 2, run="another").recent.newest() is None
+        Worker(memory, 2).snapshots.load()
+    assert Worker(memory, 2, run="another").snapshots.newest() is None
 
 
 @pytest.mark.parametrize(
@@ -134,5 +136,5 @@ def test_weights_that_are_not_finite_and_other_runs_are_passed_over(memory: Node
 def test_the_line_is_cut_where_the_run_went_on_from(generation: int, step: int, *, expected: bool) -> None:
     last = CheckpointRestored(run="r", checkpoint="c", step=20, worker="w", generation=4)
     state = Sealed(run="r", step=step, chain=7, generation=generation, size=0, rest=0, hash=b"")
-    assert counts(last, state) is expected
-    assert counts(None, state)
+    assert is_in_lineage(last, state) is expected
+    assert is_in_lineage(None, state)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -10,8 +11,9 @@ import pytest
 import torch
 
 from reknit.events import ChaosAsked
+from reknit.worker.collective.flat_layout import Section, Shape
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.flip_bit import Chaos, flip
+from reknit.worker.training.fault_injection import FaultInjector, flip
 from support.ring.rings import wait_until
 
 
@@ -24,7 +26,7 @@ class Bench:
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.model(torch.randn(4, 5)).square().sum().backward()
         self.optimizer.step()
-        self.chaos = Chaos("w", Tracked(model=self.model, optimizer=self.optimizer), allowed=allowed)
+        self.chaos = FaultInjector("w", Tracked(model=self.model, optimizer=self.optimizer), allowed=allowed)
         self.before = self.bits()
 
     def bits(self) -> dict[str, bytes]:
@@ -43,7 +45,12 @@ class Bench:
         return count
 
     def ask(self, worker: str = "w", **what: Any) -> None:
-        self.chaos.hear(ChaosAsked(worker=worker, fault="flip-bit", **what))
+        self.chaos.on_request(ChaosAsked(worker=worker, fault="flip-bit", **what))
+
+
+def as_result(gradient: np.ndarray) -> Any:
+    size = len(gradient)
+    return SimpleNamespace(buffer=gradient, shape=Shape((Section("f4", 0, size, gradients=size),)))
 
 
 def test_one_bit_of_the_weights_at_once() -> None:
@@ -54,7 +61,7 @@ def test_one_bit_of_the_weights_at_once() -> None:
     assert bench.changed() == {}
     bench.ask()
     assert sum(bench.changed().values()) == 1
-    assert len(bench.chaos.done) == 3
+    assert len(bench.chaos.injected) == 3
 
 
 def test_a_bit_of_the_moments_never_touches_weights_or_step_counts() -> None:
@@ -74,9 +81,9 @@ def test_others_and_the_forbidden_are_left_alone(capfd: pytest.CaptureFixture[st
     bench.ask()
     bench.ask(target="result")
     bench.ask(at_step=0)
-    bench.chaos.at(5)
+    bench.chaos.before_slot(5)
     result = np.zeros(16, np.uint8)
-    bench.chaos.before_apply(5, result)
+    bench.chaos.before_apply(5, as_result(result))
     assert not result.any()
     assert bench.changed() == {}
     assert "refused: this job was not submitted with --allow-chaos" in capfd.readouterr().err
@@ -85,22 +92,22 @@ def test_others_and_the_forbidden_are_left_alone(capfd: pytest.CaptureFixture[st
 def test_what_waits_for_a_step_comes_in_it_or_later() -> None:
     bench = Bench()
     bench.ask(at_step=7)
-    bench.chaos.at(6)
-    bench.chaos.at(7)
+    bench.chaos.before_slot(6)
+    bench.chaos.before_slot(7)
     wait_until(bench.changed, what="the bit flips")
-    bench.chaos.at(8)
-    assert len(bench.chaos.done) == 1
+    bench.chaos.before_slot(8)
+    assert len(bench.chaos.injected) == 1
 
 
 def test_the_next_result_only() -> None:
     bench = Bench()
     result = np.zeros(16, np.uint8)
     bench.ask(target="result", bit=9, at_step=3)
-    bench.chaos.before_apply(2, result)
+    bench.chaos.before_apply(2, as_result(result))
     assert not result.any()
-    bench.chaos.before_apply(4, result)
+    bench.chaos.before_apply(4, as_result(result))
     assert result.tolist() == [0, 2] + [0] * 14
-    bench.chaos.before_apply(5, result)
+    bench.chaos.before_apply(5, as_result(result))
     assert result.tolist() == [0, 2] + [0] * 14
 
 
@@ -116,7 +123,9 @@ def test_the_scripts_random_numbers_stay_its_own() -> None:
 
 def test_a_model_without_moments_has_nothing_to_flip(capfd: pytest.CaptureFixture[str]) -> None:
     model = torch.nn.Linear(2, 2)
-    chaos = Chaos("w", Tracked(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1)), allowed=True)
-    chaos.hear(ChaosAsked(worker="w", fault="flip-bit", target="moments"))
-    assert chaos.done == []
+    chaos = FaultInjector(
+        "w", Tracked(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1)), allowed=True
+    )
+    chaos.on_request(ChaosAsked(worker="w", fault="flip-bit", target="moments"))
+    assert chaos.injected == []
     assert "nothing to flip" in capfd.readouterr().err

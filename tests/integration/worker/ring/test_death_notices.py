@@ -10,7 +10,7 @@ import pytest
 from reknit.events import RingRepaired
 from reknit.worker.agent import broker_outage
 from reknit.worker.process.liveness_lock import Lifeline
-from reknit.worker.training.job_event_listener import JobEventListener
+from reknit.worker.training.job_client import JobEventListener
 from support.ring.breaks import SLOTS, calm
 from support.ring.rings import PretendWorker, Rings, wait_until
 
@@ -74,7 +74,7 @@ def test_a_replacement_is_not_the_lead_because_the_dead_one_was(rings: Rings) ->
     survivor.without = ("a",)
     for driver in (replacement, survivor):
         hearing = JobEventListener(driver, SimpleNamespace(on_world=lambda *_: None), None, None)
-        hearing.hear(SimpleNamespace(event=rings.newest, trace=""))
+        hearing.on_event(SimpleNamespace(event=rings.newest, trace=""))
         assert hearing.members == ("b", "c", "d")
 
 

@@ -11,8 +11,9 @@ import torch
 from reknit.events import CheckpointFailed, CheckpointWritten, Range
 from reknit.worker.collective.step_agreement import Committed, Settled
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
+from reknit.worker.state.snapshot import Snapshotter
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.checkpoint.main_thread_copies import Saving
+from reknit.worker.training.checkpointing import Checkpointer
 from support.ring.exchange import exchange
 from support.ring.rings import Memory, wait_until
 
@@ -36,13 +37,15 @@ class Bench:
         sink = Memory()
         self.told = sink.events
         driver = exchange("w", sink=sink, slots=4, total=10, checkpoint_dir=str(folder))
-        self.saving = Saving(driver, tracked, (self.weights, self.optimizers) if verify else None)
+        self.saving = Checkpointer(
+            driver, tracked, Snapshotter(tracked, warm=2), (self.weights, self.optimizers) if verify else None
+        )
 
     def take(self) -> None:
         """The control piece of step 0 has asked for a checkpoint; step 1 begins, and the state is copied."""
         settled = Settled(owners=OWNERS, checkpoint="c1")
-        self.saving.agreed(Committed(0, 1, OWNERS, settled, 77, 0))
-        self.saving.begin(1)
+        self.saving.schedule(Committed(0, 1, OWNERS, settled, 77, 0))
+        self.saving.start_checkpoint(1)
         self.saving.wait()
 
     def failed(self) -> list[CheckpointFailed]:
@@ -65,11 +68,11 @@ def flip(tensor: torch.Tensor) -> None:
 
 def test_nothing_counts_before_the_step_was_compared(bench: Bench, tmp_path: Path) -> None:
     bench.take()
-    assert bench.saving.taken_at == 1
+    assert bench.saving.checkpoint_step == 1
     wait_until(lambda: list(tmp_path.rglob("*.safetensors")), what="its files are there")
     assert bench.told == []
-    bench.saving.compared(0, 1, 1)  # another step
-    bench.saving.compared(1, *bench.agreed)
+    bench.saving.confirm(0, 1, 1)  # another step
+    bench.saving.confirm(1, *bench.agreed)
     wait_until(bench.written, what="it is written")
     assert not bench.failed()
 
@@ -77,14 +80,14 @@ def test_nothing_counts_before_the_step_was_compared(bench: Bench, tmp_path: Pat
 def test_without_comparison_it_is_written_once_the_script_has_left_the_state_alone(tmp_path: Path) -> None:
     bench = Bench(tmp_path, verify=False)
     bench.take()
-    bench.saving.compared(1, 0, 0)
+    bench.saving.confirm(1, 0, 0)
     wait_until(bench.written, what="it is written")
     bench.saving.close(10.0)
 
 
 def test_what_nobody_told_is_not_compared(bench: Bench) -> None:
     bench.take()
-    bench.saving.compared(1, 0, 0)
+    bench.saving.confirm(1, 0, 0)
     wait_until(bench.written, what="it is written")
 
 
@@ -99,7 +102,7 @@ def test_a_state_that_was_not_agreed_on_never_counts(bench: Bench, what: str) ->
     bench.take()
     flip(held[what])  # the live one is right again: it is the copy that counts
     assert (bench.weights.take(), bench.optimizers.take()) == bench.agreed
-    bench.saving.compared(1, *bench.agreed)
+    bench.saving.confirm(1, *bench.agreed)
     wait_until(bench.failed, what="it is given up")
     assert "not what the workers agreed on" in bench.failed()[0].reason
     bench.saving.close(10.0)
@@ -108,9 +111,9 @@ def test_a_state_that_was_not_agreed_on_never_counts(bench: Bench, what: str) ->
 
 def test_who_learns_anew_gives_up_what_it_has_copied(bench: Bench) -> None:
     bench.take()
-    bench.saving.forget()
+    bench.saving.discard()
     assert [(e.checkpoint, e.step) for e in bench.failed()] == [("c1", 1)]
-    bench.saving.compared(1, *bench.agreed)
+    bench.saving.confirm(1, *bench.agreed)
     bench.saving.close(10.0)
     assert not bench.written()
 

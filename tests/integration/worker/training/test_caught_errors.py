@@ -11,7 +11,7 @@ import pytest
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from reknit.launcher.embedded_broker import Broker
-from reknit.worker.training.exception_listener import ErrorListener
+from reknit.worker.training.script_checks import ExceptionTracer
 from support.scripts.catching import train
 from support.worker_group import Crew, alone, until
 
@@ -43,6 +43,6 @@ def test_an_error_counts_only_if_all_workers_have_it(endpoint: Endpoint, tmp_pat
 
 def test_a_script_without_a_source_is_not_traced_for_ever() -> None:
     before = sys.gettrace()
-    with ErrorListener(None):
+    with ExceptionTracer():
         pass
     assert sys.gettrace() is before

@@ -43,7 +43,7 @@ def job(endpoint: Endpoint, service: ServiceProcess, monkeypatch: pytest.MonkeyP
     session = current_session.current()
     if session is not None and session.bus is not None:
         session.bus.close()
-    current_session.become(None)
+    current_session.set_current(None)
 
 
 @pytest.fixture(params=["alone", "leased"])

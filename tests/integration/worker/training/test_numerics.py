@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from reknit.worker.training import numeric_contract
+from reknit.worker.training.registration import numeric_contract
 
 
 @pytest.fixture(autouse=True)
@@ -26,15 +26,15 @@ def one_thread() -> Iterator[None]:
 def test_contract_records_the_instruction_set() -> None:
     code = (
         "import json, torch; torch.set_num_threads(1)\n"
-        "from reknit.worker.training import numeric_contract\n"
-        "print(json.dumps(numeric_contract.contract()))"
+        "from reknit.worker.training.registration import numeric_contract\n"
+        "print(json.dumps(numeric_contract()))"
     )
     env = os.environ | {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41"}
     done = subprocess.run(
         [sys.executable, "-c", code], env=env, check=True, capture_output=True, text=True, timeout=300
     )
     theirs = json.loads(done.stdout)
-    mine = numeric_contract.contract()
+    mine = numeric_contract()
     assert mine["cpu_capability"] != "DEFAULT", "this machine has nothing to leave out"
     different = {name for name in mine.keys() | theirs.keys() if mine.get(name) != theirs.get(name)}
     assert different == {"cpu_capability", "env.ATEN_CPU_CAPABILITY", "env.ONEDNN_MAX_CPU_ISA"}
@@ -42,12 +42,12 @@ def test_contract_records_the_instruction_set() -> None:
 
 def test_the_contract_names_what_changes_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     model = torch.nn.Conv2d(3, 4, 3)
-    plain = numeric_contract.contract(model.parameters())
+    plain = numeric_contract(model.parameters())
     assert plain["torch"] == torch.__version__
     assert plain["device"] == "cpu"
 
     def changed() -> set[str]:
-        now = numeric_contract.contract(model.parameters())
+        now = numeric_contract(model.parameters())
         return {name for name in now.keys() | plain.keys() if now.get(name) != plain.get(name)}
 
     assert changed() == set()

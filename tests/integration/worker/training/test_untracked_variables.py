@@ -155,8 +155,8 @@ def count_steps(done: int = 0, old_variables: bytes = b"") -> None:
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
         steps = ring.steps(ROWS, micro_batch=8, slots=4, epochs=2, done=done)
-        assert ring._session.running is not None
-        ring._session.running.replica.origin.script = old_variables
+        assert ring._session.loop is not None
+        ring._session.loop.replica.restorer.script = old_variables
         for step in steps:
             for x, y in step:
                 step.backward(F.cross_entropy(model(x), y))
@@ -214,9 +214,9 @@ def switch_once(*, until_step: int, script_field: bytes = b"") -> bytes:
     with reknit.join() as ring:
         ring.track(model=model, optimizer=optimizer)
         steps = ring.steps(ROWS, micro_batch=8, slots=4, epochs=2, done=3 if script_field else 0)
-        run = ring._session.running
+        run = ring._session.loop
         assert run is not None
-        run.replica.origin.script = script_field
+        run.replica.restorer.script = script_field
         for step in steps:
             if step.index == 1:
                 loss_weight = 1.0
@@ -224,7 +224,7 @@ def switch_once(*, until_step: int, script_field: bytes = b"") -> bytes:
                 step.backward(loss_weight * F.cross_entropy(model(x), y))
             optimizer.step()
             if step.index == until_step:
-                script_field = run._script_bytes()
+                script_field = run.replica.script_state.export()
     return script_field
 
 

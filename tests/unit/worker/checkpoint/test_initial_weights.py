@@ -18,7 +18,7 @@ import reknit
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.runtime.errors import CheckpointError, ReknitError, UsageError
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.checkpoint.initial_weights import reject_tracked_copies, take
+from reknit.worker.training.restore import load_initial_weights, reject_tracked_copies
 from support.checkpoints import save
 
 
@@ -28,7 +28,7 @@ def net(seed: int, width: int = 4) -> nn.Module:
 
 
 def begin(path: Path, **objects: Any) -> str:
-    return take(Tracked(**objects), str(path), weight_files(str(path)).digest())
+    return load_initial_weights(Tracked(**objects), str(path), weight_files(str(path)).digest())
 
 
 def same(a: nn.Module, b: nn.Module) -> bool:
@@ -74,7 +74,7 @@ def test_a_checkpoint_in_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     save(tmp_path / "f", 3, tracked=Tracked(net=net(1)))
     model = net(2)
     address = f"file://{tmp_path}/f/job"
-    take(Tracked(model=model), address, weight_files(address).digest())
+    load_initial_weights(Tracked(model=model), address, weight_files(address).digest())
     assert same(model, net(1))
 
 
@@ -111,7 +111,7 @@ def test_what_is_no_file_of_weights(tmp_path: Path, content: bytes | None) -> No
 def test_another_file_than_the_run_was_submitted_with(tmp_path: Path) -> None:
     torch.save(net(1).state_dict(), tmp_path / "x.pt")
     with pytest.raises(CheckpointError, match="other weights here"):
-        take(Tracked(model=net(2)), str(tmp_path / "x.pt"), "0" * 32)
+        load_initial_weights(Tracked(model=net(2)), str(tmp_path / "x.pt"), "0" * 32)
 
 
 def test_copies_follow_and_others_stay(tmp_path: Path) -> None:

@@ -198,13 +198,13 @@ class ShuffledByRank(Repeated):
         return iter(random.Random(self.rank).sample(range(len(self)), len(self)))
 
 
-@pytest.mark.parametrize("ranks", [2, 3, 4, 6])
+@pytest.mark.parametrize("ranks", [1, 2, 4, 6])
 def test_ranks_may_have_the_same_samples_on_purpose(ranks: int) -> None:
     batches = of(DataLoader(ROWS, batch_size=3, sampler=Repeated(ranks)), slots=ranks)
     assert sorted(itertools.chain(*slots_of(batches, 0))) == [i // 3 for i in range(36)]
 
 
-@pytest.mark.parametrize("kind", [CutWhenMade, ShuffledByRank])
+@pytest.mark.parametrize("kind", [CutWhenMade, ShuffledByRank, Repeated])
 def test_a_share_that_does_not_follow_the_rank_is_refused(kind: type[Repeated]) -> None:
     with pytest.raises(UsageError, match="gives the same samples whatever its rank is set to"):
         of(DataLoader(ROWS, batch_size=3, sampler=kind(3)), slots=3)

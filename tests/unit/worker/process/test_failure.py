@@ -18,11 +18,12 @@ class Run:
     """What a session knows of its run, and when it is closed."""
 
     def __init__(self, said: list[Any]) -> None:
-        self.shared = types.SimpleNamespace(state=types.SimpleNamespace(incarnation=77))
-        self.slots = types.SimpleNamespace(step=4, slot=1, samples=(8, 9))
-        self.ending = types.SimpleNamespace(left_loop=lambda _asked: said.append("well"))
-        self.stopping = False
+        self.driver = types.SimpleNamespace(state=types.SimpleNamespace(incarnation=77, stopping=False))
+        self.index, self.slot, self.samples = 4, 1, (8, 9)
         self._said = said
+
+    def leave_loop(self, _reason: str) -> None:
+        self._said.append("well")
 
     def close(self) -> None:
         self._said.append("closed")
@@ -36,8 +37,8 @@ def said() -> list[Any]:
 @pytest.fixture
 def session(said: list[Any]) -> Session:
     session = Session(None)
-    session._outlet = types.SimpleNamespace(post=said.append)
-    session.running = Run(said)
+    session._sink = types.SimpleNamespace(post=said.append)
+    session.loop = Run(said)
     return session
 
 
@@ -49,7 +50,7 @@ def leave_with(session: Session, error: BaseException) -> None:
 def test_the_error_is_told_before_the_door_is_shut_and_once(session: Session, said: list[Any]) -> None:
     boom = ValueError("boom")
     leave_with(session, boom)
-    session.failed(boom)  # as the process does when the error has ended the script
+    session.report_failure(boom)  # as the process does when the error has ended the script
     event, closed = said
     assert isinstance(event, WorkerFailed)
     assert (event.error, event.incarnation, event.step, event.slot, event.samples) == (

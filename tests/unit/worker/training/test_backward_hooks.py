@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.gradient.backward_hooks import STEADY
-from reknit.worker.training.gradient.flat_buffer import Flat
+from reknit.worker.training.flat_buffer import FlatLayout
+from reknit.worker.training.overlap import STABLE_SLOTS
 from support.worker.hooked_model import LEARNING, WIDTH, Desk, expected, plain, tower, twice
 
 
@@ -146,15 +146,15 @@ def test_a_slot_of_an_uneven_tail_is_weighted_and_does_not_go_early():
         desk.slot(plain)
     assert desk.given[-1] > 0
     desk.begin()
-    handed_in = desk.slot(plain, full=False)
+    submitted = desk.slot(plain, full=False)
     assert desk.given[-1] == 0
-    flat = Flat(Tracked(model=model))
+    flat = FlatLayout(Tracked(model=model))
     torch.manual_seed(1000 * desk.step)
     flat.begin_slot()
     plain(model, 0)
     out = np.zeros(flat.shape.nbytes, np.uint8)
     flat.collect(out, weight=0.5, scale=0.5, loss=1.5, counts=4)
-    assert handed_in.tobytes() == out.tobytes()
+    assert submitted.tobytes() == out.tobytes()
 
 
 def test_gradients_that_come_now_and_then_are_not_given():
@@ -168,7 +168,7 @@ def test_gradients_that_come_now_and_then_are_not_given():
         desk.begin()
         assert desk.slot(script).tobytes() == right
     assert desk.given == [0] * steps
-    assert desk.arrivals.possible, "it may become steady yet"
+    assert desk.overlap.enabled, "it may become steady yet"
 
 
 def test_a_gradient_that_stays_away_for_once_holds_up_its_piece_and_what_follows():
@@ -183,7 +183,7 @@ def test_a_gradient_that_stays_away_for_once_holds_up_its_piece_and_what_follows
         assert desk.slot(script).tobytes() == right
     usual = desk.given[LEARNING]
     assert 0 < desk.given[LEARNING + 1] < usual
-    assert desk.given[LEARNING + 2 : LEARNING + 1 + STEADY] == [0] * (STEADY - 1), "learned anew"
+    assert desk.given[LEARNING + 2 : LEARNING + 1 + STABLE_SLOTS] == [0] * (STABLE_SLOTS - 1), "learned anew"
     assert desk.given[-1] == usual
     assert desk.broken == []
 
@@ -201,21 +201,21 @@ def test_one_that_never_came_and_comes_is_noticed():
             desk.model.layers[0].weight.register_post_accumulate_grad_hook(desk.look)
         assert desk.slot(script).tobytes() == right
     assert desk.broken == [7]
-    assert not desk.arrivals.possible
+    assert not desk.overlap.enabled
 
 
 def test_no_hook_is_left_and_none_is_there_without_need():
     desk = Desk(tower(), enabled=False)
     desk.begin()
     desk.slot(plain)
-    assert not desk.arrivals._hooks
+    assert not desk.overlap._hooks
     desk = Desk(tower())
     desk.begin()
     desk.slot(plain)
-    assert len(desk.arrivals._hooks) == 12
+    assert len(desk.overlap._hooks) == 12
     parameter = desk.model[0].weight
     assert parameter._post_accumulate_grad_hooks
-    desk.arrivals.close()
+    desk.overlap.close()
     assert not parameter._post_accumulate_grad_hooks
 
 

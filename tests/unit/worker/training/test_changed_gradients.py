@@ -76,7 +76,7 @@ def test_a_script_that_changes_gradients_in_every_slot_is_found_out_in_the_dry_r
         desk.begin()
         assert desk.slot(script).tobytes() == right
     assert desk.given == [0] * steps
-    assert not desk.arrivals.possible
+    assert not desk.overlap.enabled
     (said,) = desk.said
     assert "after backward has finished it" in said
     assert desk.broken == []
@@ -104,17 +104,17 @@ def test_a_change_after_pieces_were_given_breaks_the_ring_and_ends_overlap(scrip
         # the engine takes its pieces during the backward, as soon as they are there
         hook = desk.model[0].weight.register_post_accumulate_grad_hook(desk.look)
         held = desk.shared.partial_slot._buffer
-        handed_in = desk.slot(sometimes)
+        submitted = desk.slot(sometimes)
         hook.remove()
-        assert handed_in is not held
-        assert handed_in.tobytes() == right, "what is reduced again is right"
+        assert submitted is not held
+        assert submitted.tobytes() == right, "what is reduced again is right"
         assert desk.broken == [7], "the links of that reduction's generation"
         assert "after backward has finished it" in desk.shared.partial_slot.invalidated
         with pytest.raises(LinkBroken, match="reduced again without"):
             desk.shared.partial_slot.ready(0)
     assert desk.given[LEARNING] > 0
     assert desk.given[changed + 1 :] == [0] * (steps - changed - 1)
-    assert not desk.arrivals.possible
+    assert not desk.overlap.enabled
     assert len(desk.said) == 1
 
 
@@ -127,4 +127,4 @@ def test_a_change_before_any_piece_was_taken_breaks_nothing():
         assert desk.slot(clipped if step == LEARNING else plain).tobytes() == right
     assert desk.broken == []
     assert desk.shared.partial_slot.invalidated == ""
-    assert not desk.arrivals.possible
+    assert not desk.overlap.enabled

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from reknit.worker.state.tracked import Tracked
-from reknit.worker.training.gradient.flat_buffer import Flat
+from reknit.worker.training.flat_buffer import FlatLayout
 from support.worker.sent_state import send
 
 
@@ -23,7 +23,7 @@ def backward(model: torch.nn.Module) -> None:
 
 def test_a_step_through_the_flat_buffer_is_the_plain_one() -> None:
     (plain, its), (model, optimizer) = built(), built()
-    flat = Flat(Tracked(model=model))
+    flat = FlatLayout(Tracked(model=model))
     buffer = np.zeros(flat.shape.sections[-1].end, np.uint8)
     backward(plain)
     backward(model)

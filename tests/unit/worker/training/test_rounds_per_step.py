@@ -11,19 +11,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.runtime.errors import UsageError
-from reknit.worker.training.gradient.rounds_per_step import PATIENCE, GradientNoise, Noise, observe, rounds_at, schedule
+from reknit.worker.training.accumulation_schedule import (
+    MIN_STEPS_BETWEEN_CHANGES,
+    GradientNoise,
+    NoiseEstimate,
+    observe,
+    parse_schedule,
+    rounds_at,
+)
 
 SLOTS = 4
 LARGEST = 16
 
 
-def steady(noise: Noise, spread: float, signal: float, steps: int, largest: int = LARGEST) -> list[Noise]:
+def steady(
+    noise: NoiseEstimate, variance: float, signal: float, steps: int, largest: int = LARGEST
+) -> list[NoiseEstimate]:
     """What comes of gradients that are always as noisy: as norms are in the mean, without chance."""
     found = []
     for _ in range(steps):
         count = noise.rounds * SLOTS
         noise = observe(
-            noise, each=signal + spread, mean=signal + spread / count, count=count, slots=SLOTS, largest=largest
+            noise, each=signal + variance, mean=signal + variance / count, count=count, slots=SLOTS, largest=largest
         )
         found.append(noise)
     return found
@@ -32,13 +41,13 @@ def steady(noise: Noise, spread: float, signal: float, steps: int, largest: int 
 def test_the_norms_give_an_unbiased_estimate_of_spread_and_signal() -> None:
     """Against gradients that are drawn: the smoothed estimates come to lie near what they were drawn with."""
     rng = np.random.default_rng(1)
-    true, sigma, noise = rng.standard_normal(200), 3.0, Noise()
+    true, sigma, noise = rng.standard_normal(200), 3.0, NoiseEstimate()
     spreads, signals = [], []
     for _ in range(4000):
         slots = true + sigma * rng.standard_normal((SLOTS, 200))
         each, mean = float((slots**2).sum(1).mean()), float((slots.mean(0) ** 2).sum())
         noise = observe(noise, each=each, mean=mean, count=SLOTS, slots=SLOTS, largest=LARGEST)
-        spreads.append(noise.spread)
+        spreads.append(noise.variance)
         signals.append(noise.signal)
     assert np.mean(spreads[200:]) == pytest.approx(200 * sigma**2, rel=0.02)
     assert np.mean(signals[200:]) == pytest.approx(float((true**2).sum()), rel=0.1)
@@ -46,8 +55,8 @@ def test_the_norms_give_an_unbiased_estimate_of_spread_and_signal() -> None:
 
 @given(scale=st.floats(0.01, 1e4), rounds=st.sampled_from([1, 2, 4, 8, 16]))
 def test_a_steady_noise_comes_to_one_size_and_stays_there(scale: float, rounds: int) -> None:
-    seen = steady(Noise(rounds=rounds), spread=scale, signal=1.0, steps=12 * PATIENCE)
-    last = {noise.rounds for noise in seen[-6 * PATIENCE :]}
+    seen = steady(NoiseEstimate(rounds=rounds), variance=scale, signal=1.0, steps=12 * MIN_STEPS_BETWEEN_CHANGES)
+    last = {noise.rounds for noise in seen[-6 * MIN_STEPS_BETWEEN_CHANGES :]}
     assert len(last) == 1, "it swings"
     size, wanted = last.pop(), scale / SLOTS
     assert size == LARGEST or wanted < 2 * size * (1 + 1e-9)
@@ -56,7 +65,7 @@ def test_a_steady_noise_comes_to_one_size_and_stays_there(scale: float, rounds: 
 
 @given(st.lists(st.tuples(st.floats(0, 1e30), st.floats(0, 1e30)), max_size=60))
 def test_whatever_is_told_sizes_are_allowed_ones_and_change_by_one_at_a_time(told: list[tuple[float, float]]) -> None:
-    noise, since = Noise(), 0
+    noise, since = NoiseEstimate(), 0
     for each, mean in told:
         before = noise.rounds
         noise = observe(noise, each=each, mean=mean, count=SLOTS * before, slots=SLOTS, largest=4)
@@ -64,7 +73,7 @@ def test_whatever_is_told_sizes_are_allowed_ones_and_change_by_one_at_a_time(tol
         assert noise.rounds in {1, 2, 4}
         if noise.rounds != before:
             assert {noise.rounds, before} in ({1, 2}, {2, 4})
-            assert since >= PATIENCE
+            assert since >= MIN_STEPS_BETWEEN_CHANGES
             since = 0
 
 
@@ -73,13 +82,15 @@ def test_whatever_is_told_sizes_are_allowed_ones_and_change_by_one_at_a_time(tol
     [(math.inf, 1.0, 4), (math.nan, math.nan, 4), (1.0, math.inf, 4), (1.0, 1.0, 1), (0, 0, 0)],
 )
 def test_a_step_that_tells_nothing_changes_nothing(each: float, mean: float, count: float) -> None:
-    noise = Noise(2, 1.0, 2.0, 5)
+    noise = NoiseEstimate(2, 1.0, 2.0, 5)
     assert observe(noise, each=each, mean=mean, count=count, slots=SLOTS, largest=8) == noise
 
 
 def test_chance_alone_asks_for_the_largest_batch_and_none_for_the_smallest() -> None:
-    assert steady(Noise(), spread=1.0, signal=0.0, steps=5 * PATIENCE)[-1].rounds == LARGEST
-    assert steady(Noise(rounds=16), spread=0.0, signal=1.0, steps=5 * PATIENCE)[-1].rounds == 1
+    assert steady(NoiseEstimate(), variance=1.0, signal=0.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[-1].rounds == LARGEST
+    assert (
+        steady(NoiseEstimate(rounds=16), variance=0.0, signal=1.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[-1].rounds == 1
+    )
 
 
 @pytest.mark.parametrize(
@@ -87,17 +98,17 @@ def test_chance_alone_asks_for_the_largest_batch_and_none_for_the_smallest() -> 
     [(1, 0, 1), (4, 0, 4), (4, 9, 4), ({0: 1, 10: 4}, 9, 1), ({10: 4, 0: 2}, 10, 4), ({10: 4}, 3, 1), ({}, 3, 1)],
 )
 def test_a_schedule_says_how_many_rounds_a_step_takes_that_begins_there(said: Any, at: int, rounds: int) -> None:
-    assert rounds_at(schedule(said), at) == rounds
+    assert rounds_at(parse_schedule(said), at) == rounds
 
 
 def test_one_round_each_is_no_schedule() -> None:
-    assert schedule(1) == schedule({0: 1}) == schedule({}) == {}
+    assert parse_schedule(1) == parse_schedule({0: 1}) == parse_schedule({}) == {}
 
 
 @pytest.mark.parametrize("said", [0, -1, {0: 0}, {-1: 2}, {0: 1.5}, {"a": 2}, True, 2.0, "4"])
 def test_what_is_no_schedule_is_refused(said: Any) -> None:
     with pytest.raises(UsageError, match="accumulate"):
-        schedule(said)
+        parse_schedule(said)
 
 
 @pytest.mark.parametrize("largest", [0, 1, 3, 6, -2])

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from reknit.events import FailedShard, Taken
-from reknit.worker.training.shard_queue import Report, ShardsInHand
+from reknit.worker.training.shard_queue import Report, ShardQueue
 
 
-def at_work(seconds: float, count: int = 1) -> tuple[ShardsInHand, float]:
+def at_work(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
     """One that has done a shard in so many seconds, told of it, and was given `count` more."""
-    hand = ShardsInHand()
+    hand = ShardQueue()
     assert hand.report(0.0, idle=True) == Report(want=1)
     assert hand.report(0.0, idle=True) is None  # it was asked
-    hand.given(1, ((0, 1),))
+    hand.add(1, ((0, 1),))
     assert hand.begin(0.0) == 0
     hand.finish(seconds)
     hand.report(seconds, idle=True)
-    hand.given(2, ((1, 1 + count),))
+    hand.add(2, ((1, 1 + count),))
     return hand, seconds
 
 

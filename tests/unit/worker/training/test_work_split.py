@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.worker.training.evaluation.scores import Sheet, difference, pack, unpack
-from reknit.worker.training.evaluation.work_split import Shares, cut
+from reknit.worker.training.evaluation_scores import ScoreTable, WorkSplit, difference, pack, split_evenly, unpack
 
 NAMES = ["a", "b", "c", "d"]
 never = lambda _member: False  # noqa: E731
@@ -19,7 +18,7 @@ always = lambda _member: True  # noqa: E731
 
 @given(st.integers(0, 50), st.integers(1, 9))
 def test_a_cut_covers_all_contiguously_and_evenly(count: int, members: int) -> None:
-    shares = cut(range(count), [str(i) for i in range(members)])
+    shares = split_evenly(range(count), [str(i) for i in range(members)])
     assert list(itertools.chain(*shares.values())) == list(range(count))
     sizes = [len(s) for s in shares.values()]
     assert max(sizes) - min(sizes) <= 1
@@ -35,7 +34,7 @@ def test_all_is_measured_whoever_never_begins(count: int, members: int, dead: se
     """Any interleaving of any members of whom at least one is alive measures everything, and ends."""
     names = NAMES[:members]
     alive = [n for i, n in enumerate(names) if i not in dead] or names[:1]
-    shares = {n: Shares(range(count), names, n) for n in alive}
+    shares = {n: WorkSplit(range(count), names, n) for n in alive}
     done: set[int] = set()
     for _ in range(3 * count + 10):
         who = order.choice(alive)  # type: ignore[attr-defined]
@@ -47,7 +46,7 @@ def test_all_is_measured_whoever_never_begins(count: int, members: int, dead: se
 
 
 def test_own_share_first_then_from_the_back_of_the_longest() -> None:
-    shares = Shares(range(9), ["a", "b", "c"], "a")
+    shares = WorkSplit(range(9), ["a", "b", "c"], "a")
     done: set[int] = set()
     taken = []
     for _ in range(6):
@@ -66,28 +65,28 @@ def test_helpers_take_different_ones() -> None:
     """Three are done, and d has ten left: they do not all take the same."""
     firsts = []
     for name in ("a", "b", "c"):
-        shares = Shares(range(10), NAMES, name)
-        shares._left = {m: type(shares._own)() for m in NAMES if m != name}
-        shares._left["d"].extend(range(10))
+        shares = WorkSplit(range(10), NAMES, name)
+        shares._remaining = {m: type(shares._own)() for m in NAMES if m != name}
+        shares._remaining["d"].extend(range(10))
         shares._own.clear()
         firsts.append(shares.next(set(), never))
     assert len(set(firsts)) == 3
 
 
 def test_who_is_no_member_only_helps() -> None:
-    shares = Shares(range(4), ["a", "b"], "x")
+    shares = WorkSplit(range(4), ["a", "b"], "x")
     assert shares.next(set(), never) in (1, 3)
-    assert Shares(range(1), ["a"], "x").next(set(), never) is None
+    assert WorkSplit(range(1), ["a"], "x").next(set(), never) is None
 
 
 SUMS = {"loss": (1.5, 2.0), "acc": (1.0, 2.0)}
 
 
 def test_the_first_on_the_log_counts() -> None:
-    sheet = Sheet()
-    assert sheet.take("a", 1, [(0, SUMS), (1, SUMS)]) == []
-    assert sheet.take("b", 1, [(1, dict(SUMS))]) == []
-    (found,) = sheet.take("b", 1, [(0, {**SUMS, "loss": (1.25, 2.0)})])
+    sheet = ScoreTable()
+    assert sheet.add("a", 1, [(0, SUMS), (1, SUMS)]) == []
+    assert sheet.add("b", 1, [(1, dict(SUMS))]) == []
+    (found,) = sheet.add("b", 1, [(0, {**SUMS, "loss": (1.25, 2.0)})])
     assert (found.number, found.first) == (0, "a")
     assert found.detail == "loss is 1.5 / 2.0 there, 1.25 / 2.0 here"
     assert sheet.means(2) == {"acc": 0.5, "loss": 0.75}
@@ -101,11 +100,11 @@ def test_bits_are_compared_not_values() -> None:
 
 
 def test_what_an_older_generation_measured_can_be_taken_off() -> None:
-    sheet = Sheet()
-    sheet.take("a", 3, [(0, SUMS)])
-    sheet.take("a", 4, [(1, SUMS)])
-    sheet.void(4)
-    assert (0 in sheet, 1 in sheet, len(sheet), sheet.voids) == (False, True, 1, 1)
+    sheet = ScoreTable()
+    sheet.add("a", 3, [(0, SUMS)])
+    sheet.add("a", 4, [(1, SUMS)])
+    sheet.invalidate_before(4)
+    assert (0 in sheet, 1 in sheet, len(sheet), sheet.invalidations) == (False, True, 1, 1)
 
 
 names = st.sampled_from(["loss", "acc", "é"])

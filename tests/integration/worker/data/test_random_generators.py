@@ -17,8 +17,9 @@ import torch
 import reknit
 from reknit.sampling.dataset_content import differing
 from reknit.sampling.sample_order import SampleSchedule
-from reknit.worker.data import content_digest, dataset_fingerprint, script_random_generators
+from reknit.worker.data import content_digest, dataset_fingerprint, random_generators
 from reknit.worker.data.batches import Batches
+from reknit.worker.process import script_misuse
 
 
 class Noisy:
@@ -55,9 +56,7 @@ def test_a_slot_is_the_same_whoever_has_drawn_before(kind: str) -> None:
     for slot in range(3):
         assert torch.equal(one.fetch(0, slot), other.fetch(0, slot))
     assert not torch.equal(one.fetch(0, 1) - one.fetch(0, 0), torch.zeros(4, 1)), "and it is noise all the same"
-    assert [name for name, _ in script_random_generators.find({"the dataset": one.dataset})] == [
-        f"the dataset's inner.own ({kind})"
-    ]
+    assert one.generators() == [one.dataset.inner.own]
 
 
 def test_one_that_is_made_late_is_found_too() -> None:
@@ -74,13 +73,8 @@ def test_generators_behind_functions_are_found() -> None:
     def collate(items: list[Any], rng: Any) -> Any:
         return items, rng, own
 
-    names = [
-        name for name, _ in script_random_generators.find({"collate": functools.partial(collate, rng=random.Random(0))})
-    ]
-    assert (
-        names == ["collate's keywords.rng (random.Random)", "collate's func.own (numpy.random.Generator)"]
-        or len(names) == 2
-    )
+    bound = random.Random(0)
+    assert random_generators.find({"collate": functools.partial(collate, rng=bound)}) == [bound, own]
 
 
 def test_what_a_dataset_holds_is_told_in_little_time() -> None:
@@ -157,35 +151,56 @@ def test_what_cannot_be_seen_has_no_digest() -> None:
     assert content_digest.digest(torch.zeros(2)) != content_digest.digest(torch.zeros(2, 1))
 
 
-def test_generators_that_the_script_keeps_draw_the_same_in_each_step_whoever_began_when() -> None:
-    """Also one in an object, and one that is made in the loop; not one that travels with the state."""
+class SavesItsGenerator:
+    def __init__(self) -> None:
+        self.rng = np.random.default_rng(0)
 
-    class Travels:
-        def __init__(self) -> None:
-            self.rng = np.random.default_rng(0)
+    def state_dict(self) -> dict[str, Any]:
+        return {}
 
-        def state_dict(self) -> dict[str, Any]:
-            return {}
+    def load_state_dict(self, state: Any) -> None:
+        pass
 
-        def load_state_dict(self, state: Any) -> None:
-            pass
 
-    def draws(skipped: int) -> tuple[list[float], list[float]]:
-        rng, trainer, travels = np.random.default_rng(0), SimpleNamespace(own=random.Random(0)), Travels()
+def test_tracked_generators_do_not_depend_on_earlier_draws(capsys: pytest.CaptureFixture[str]) -> None:
+    """A generator that is part of a tracked object's state is not reseeded."""
+
+    def draws(skipped: int) -> tuple[list[float], float]:
+        rng, model, stateful = np.random.default_rng(0), torch.nn.Sequential(torch.nn.Linear(1, 1)), SavesItsGenerator()
+        model[0].noise = random.Random(0)
         for _ in range(skipped):
-            rng.random(), trainer.own.random()
-        found, late = [], None
+            rng.random(), model[0].noise.random()
+        found = []
         with reknit.join() as ring:
-            ring.track(model=torch.nn.Linear(1, 1), travels=travels)
+            ring.track(model=model, stateful=stateful, rng=rng)
             for step in ring.steps(range(24), micro_batch=2, slots=3):
-                found += [rng.random(), trainer.own.random()]
+                found += [rng.random(), model[0].noise.random()]
                 for _ in step:
                     pass
-                late = late or torch.Generator()
-                found += [rng.random(), trainer.own.random(), float(torch.rand((), generator=late))]
-        return found, [travels.rng.random()]
+                found += [rng.random(), model[0].noise.random()]
+        return found, stateful.rng.random()
 
     one, other = draws(0), draws(3)
     assert one == other
     assert len(set(one[0])) == len(one[0])
-    assert one[1] == [np.random.default_rng(0).random()]
+    assert one[1] == np.random.default_rng(0).random()
+    assert "random generator" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_untracked_generator_is_left_alone_and_named(
+    kind: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(script_misuse, "_said", set())
+    make, draw = KINDS[kind]
+    forgotten, reference, dataset = make(), make(), Noisy(make, draw)
+    expected, found = [draw(reference) for _ in range(4)], []
+    with reknit.join() as ring:
+        ring.track(model=torch.nn.Linear(1, 1))
+        for step in ring.steps(dataset, micro_batch=2, slots=3):
+            for _ in step:
+                pass
+            found.append(draw(forgotten))
+    assert found == expected
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "random generator forgotten," in warning

@@ -1,0 +1,48 @@
+"""The step loop calls its hooks in the documented order, and compares only the slots that it has digested."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+
+import reknit
+from reknit.worker.ring import events as ev
+from reknit.worker.training.hooks import StepHook
+
+POINTS = [name for name in vars(StepHook) if not name.startswith("_")]
+
+
+def test_hooks_are_called_in_the_order_of_their_definition(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[str] = []
+    hook, model = StepHook(), torch.nn.Linear(1, 1)
+    for name in POINTS:
+        monkeypatch.setattr(hook, name, lambda *_, name=name: calls.append(name))
+    with reknit.join() as ring:
+        ring.track(model=model)
+        steps = ring.steps(torch.ones(1, 1), micro_batch=1, slots=1)
+        loop: Any = ring._session.loop
+        loop.hooks = (*loop.hooks, hook)
+        for step in steps:
+            for x in step:
+                step.backward(model(x).mean())
+    assert list(dict.fromkeys(calls)) == POINTS
+
+
+@pytest.mark.parametrize("selected_at_start", [False, True])
+def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had_it(
+    selected_at_start: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A slot can be selected for comparison while it is computed, because a peer has died."""
+    sent: list[Any] = []
+    with reknit.join() as ring, monkeypatch.context() as patch:
+        ring.track(model=torch.nn.Linear(1, 1))
+        step = next(ring.steps(torch.ones(1, 1), micro_batch=1, slots=1))
+        loop: Any = ring._session.loop
+        send = loop.driver.send
+        patch.setattr(loop.driver, "send", lambda e: sent.append(e) if isinstance(e, ev.SlotAudited) else send(e))
+        patch.setattr(loop.driver, "is_audited", lambda *_: selected_at_start)
+        for _ in loop._compute_redundant_slot(step, 0, 0):
+            patch.setattr(loop.driver, "is_audited", lambda *_: True)
+    assert [event.batch != 0 for event in sent] == [True] * selected_at_start

@@ -1,0 +1,153 @@
+"""Seeds random generators, so that no random number depends on which worker computes a slot.
+
+The global generators of torch, NumPy and ``random`` are always reseeded. Another generator is reseeded only if the
+script has handed it to reknit: it is reachable from the dataset, the sampler or the collate function, it is an
+attribute of a tracked module, or it was passed to ``ring.track``. The check in ``worker/training/untracked_state.py``
+warns about all other generators that the script draws from.
+"""
+
+from __future__ import annotations
+
+import functools
+import random
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+
+from reknit.worker.process.object_walker import walk
+
+_MAX_DEPTH = 4
+_KINDS = {
+    np.random.Generator: "numpy.random.Generator",
+    np.random.RandomState: "numpy.random.RandomState",
+    random.Random: "random.Random",
+    torch.Generator: "torch.Generator",
+}
+
+
+def seed_all(seed: int) -> None:
+    """Seed the global generators of torch, NumPy and ``random``."""
+    # `torch.manual_seed` takes milliseconds, because it formats the call stack for each unused kind of device.
+    torch.default_generator.manual_seed(seed)
+    if torch.cuda.is_initialized():  # This includes a device that was not visible when the devices were counted.
+        torch.cuda.manual_seed_all(seed)
+    elif (seed_devices := _seeds_devices()) is not None:
+        seed_devices(seed)
+    np.random.seed(seed & 0xFFFFFFFF)
+    random.seed(seed)
+
+
+@functools.cache
+def _seeds_devices() -> Callable[[int], object] | None:
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is not None and accelerator.type != "cuda":
+        return torch.manual_seed
+    return torch.cuda.manual_seed_all if torch.cuda.device_count() else None
+
+
+@contextmanager
+def preserve_rng() -> Iterator[None]:
+    """Restore the global generators of torch, NumPy and ``random`` at the end of the block."""
+    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
+    try:
+        yield
+    finally:
+        torch.set_rng_state(states[0])
+        np.random.set_state(states[1])
+        random.setstate(states[2])
+
+
+class ReachableGenerators:
+    """The generators that are reachable from the given objects, such as a dataset and a collate function."""
+
+    def __init__(self, **roots: Any) -> None:
+        self._roots = roots
+        self._found: list[Any] | None = None
+
+    @property
+    def generators(self) -> list[Any]:
+        """The generators, in a deterministic order."""
+        if self._found is None:
+            self._found = find(self._roots)
+        return self._found
+
+    def seed(self, seed: int) -> None:
+        """Give each generator a different seed that is derived from ``seed``."""
+        for offset, generator in enumerate(self.generators):
+            _seed(generator, (seed + offset) & 0x7FFFFFFFFFFFFFFF)
+
+    def refresh(self) -> None:
+        """Search again at the next use. A dataset can create its generator when it loads its first sample."""
+        self._found = None
+
+
+def declared(
+    generators: Mapping[str, Any], modules: Mapping[str, torch.nn.Module], stateful: Mapping[str, Any]
+) -> list[tuple[str, Any]]:
+    """Return the generators that a script has declared with ``ring.track``, each with the key for its seed.
+
+    Args:
+        generators: The generators that were tracked directly, by name.
+        modules: The tracked modules and all their submodules, by name. Their attributes are included.
+        stateful: The other tracked objects. They save their own generators, so those are excluded.
+    """
+    saved = {id(generator) for generator in find(stateful)}
+    attributes = {
+        f"{name}.{attribute}": value
+        for name, module in modules.items()
+        for attribute, value in vars(module).items()
+        if is_seedable(value) and id(value) not in saved
+    }
+    # The seeds depend on the format of the key, so it must not change.
+    return [(f"script's {name} ({kind_of(value)})", value) for name, value in {**attributes, **generators}.items()]
+
+
+def seed_each(generators: Iterable[tuple[str, Any]], seed: int) -> None:
+    """Give each generator a seed that is derived from ``seed`` and from its key."""
+    for key, generator in generators:
+        _seed(generator, xxhash.xxh3_64_intdigest(key.encode(), seed=seed) >> 1)
+
+
+def find(roots: Mapping[str, Any]) -> list[Any]:
+    """Return the generators that are at most four attributes or items away from one of the roots."""
+    return [value for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not kind_of(one)) if is_seedable(value)]
+
+
+def kind_of(value: Any) -> str:
+    """Return the name of a generator's type, or an empty string if the value is not a generator."""
+    return next((name for kind, name in _KINDS.items() if isinstance(value, kind)), "")
+
+
+def is_seedable(value: Any) -> bool:
+    """Return whether the value is a generator whose output is determined by a seed."""
+    return bool(kind_of(value)) and not isinstance(value, random.SystemRandom)
+
+
+def state_digest(generator: Any) -> int:
+    """Return a digest that changes when a number is drawn from the generator."""
+    match generator:
+        case np.random.Generator():
+            state = repr(generator.bit_generator.state).encode()
+        case np.random.RandomState():
+            state = repr(generator.get_state()).encode()
+        case torch.Generator():
+            state = generator.get_state().numpy().tobytes()
+        case _:
+            state = repr(generator.getstate()).encode()
+    return xxhash.xxh3_64_intdigest(state)
+
+
+def _seed(generator: Any, seed: int) -> None:
+    match generator:
+        case np.random.Generator():
+            generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        case np.random.RandomState():
+            generator.seed(seed & 0xFFFFFFFF)
+        case torch.Generator():
+            generator.manual_seed(seed)
+        case random.Random():
+            generator.seed(seed)

@@ -1,0 +1,274 @@
+"""Gradient accumulation: optimizer steps that consist of several *rounds* of slots.
+
+For the ring, each round is an ordinary step, so slot assignment, sample order and ledger do not depend on accumulation.
+Only the optimizer waits for the last round. The sum of the earlier rounds is therefore training state, and it is
+tracked like an optimizer.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+import types
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Literal, TypeAlias
+
+import msgspec
+import torch
+
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.worker.collective.step_agreement import Settled
+
+from . import accumulation_schedule
+from .accumulation_schedule import GradientNoise, NoiseEstimate
+
+_NORM_CHUNK = 1 << 16
+"""The number of elements that are converted to fp64 at a time. Larger chunks miss the cache and take twice as long."""
+
+
+class GradientSum:
+    """The sum of the reduced gradients of a step's rounds so far.
+
+    Attributes:
+        is_last_round: Whether the next round to be added completes its step.
+        squared_norm: The squared norm of the last complete step's gradient, if ``measures_norm`` is set.
+    """
+
+    def __init__(self, *, measures_norm: bool = False) -> None:
+        self.is_last_round = True
+        self.squared_norm = 0.0
+        self._measures_norm = measures_norm
+        self.clear()
+
+    def clear(self) -> None:
+        """Reset the sum for the next step."""
+        self._names: list[str] = []
+        self._values: list[torch.Tensor] = []
+        self._counts: list[float] = []
+        self._loss_stats: list[float] = []
+
+    def add(
+        self, names: list[str], values: list[torch.Tensor], counts: list[float], loss_stats: list[float]
+    ) -> tuple[list[torch.Tensor], list[float], list[float]]:
+        """Add a round and return the sums. For a step with a single round, return the arguments without a copy.
+
+        Args:
+            names: The names of the trained parameters.
+            values: Their flat gradients, as one tensor per dtype.
+            counts: For each parameter, the number of slots in which it had a gradient.
+            loss_stats: The loss statistics of the flat buffer.
+
+        Raises:
+            UnsupportedInRingMode: If this round trains other parameters than the earlier rounds.
+        """
+        if not self._loss_stats:
+            if self.is_last_round:
+                return values, counts, loss_stats
+            self._names, self._values = names, [value.clone() for value in values]
+            self._counts, self._loss_stats = counts, loss_stats
+        elif names != self._names:
+            raise UnsupportedInRingMode(
+                f"the rounds of a step train different things: {', '.join(sorted({*names} ^ {*self._names}))[:200]}",
+                hint="freeze and unfreeze after the loop over the micro-batches, not inside it",
+            )
+        else:
+            for total, value in zip(self._values, values, strict=True):
+                total.add_(value)
+            self._counts = [a + b for a, b in zip(self._counts, counts, strict=True)]
+            self._loss_stats = [a + b for a, b in zip(self._loss_stats, loss_stats, strict=True)]
+        return self._values, self._counts, self._loss_stats
+
+    def record_norm(self, means: Iterable[torch.Tensor]) -> None:
+        """Record the squared norm of the mean gradient, if it is needed and the step is complete."""
+        if self._measures_norm and self.is_last_round:
+            self.squared_norm = squared_norm(means)
+
+    def export(self) -> list[Any]:
+        """Return the sums in a serializable form."""
+        return [self._names, self._values, self._counts, self._loss_stats]
+
+    def load(self, exported: Sequence[Any]) -> None:
+        """Load sums that :meth:`export` returned."""
+        self._names, self._values, self._counts, self._loss_stats = exported
+
+
+def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
+    """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
+    total = 0.0
+    for tensor in tensors:
+        for part in tensor.reshape(-1).split(_NORM_CHUNK):
+            wide = part.double()
+            total += float((wide * wide).sum())
+    return total
+
+
+SQUARED_NORM = "squared_gradient_of_a_slot"
+"""The metric in which each slot reports its squared gradient norm. The ledger stores this name."""
+LrRule: TypeAlias = Literal["linear", "sqrt"]
+_RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
+
+
+class AccumulatedStep(msgspec.Struct, frozen=True):
+    """The totals of all rounds of a step, other than the gradient."""
+
+    rounds: int
+    samples: int
+    metrics: dict[str, float]  # The mean of each metric over the micro-batches that logged it.
+    nonfinite: tuple[tuple[int, tuple[int, ...]], ...]  # See `Step.nonfinite`.
+    noise: float  # The gradient noise scale in samples, or 0 if it is not measured.
+
+
+class Accumulation:
+    """Decides when a step is complete, accumulates its rounds, and scales the learning rate.
+
+    Args:
+        slots: The number of slots per round.
+        accumulate: The number of rounds per step. See :meth:`Ring.steps`.
+        lr_rule: How the learning rate scales with the number of rounds, or None to leave it unchanged.
+
+    Raises:
+        UsageError: If an argument is invalid.
+    """
+
+    def __init__(
+        self, slots: int, accumulate: int | Mapping[int, int] | GradientNoise = 1, lr_rule: LrRule | None = None
+    ) -> None:
+        if lr_rule is not None and lr_rule not in _RULES:
+            raise UsageError(f"there is no lr_rule {lr_rule!r}", hint=f"one of {', '.join(_RULES)}, or leave it out")
+        if isinstance(accumulate, GradientNoise) and slots < 2:
+            raise UsageError(
+                "GradientNoise compares the micro-batches of a step, and there is one", hint="take two slots or more"
+            )
+        self._slots = slots
+        self._adaptive = accumulate if isinstance(accumulate, GradientNoise) else None
+        # This has the format of `Terms.accumulate`, and is empty without accumulation.
+        self.schedule = (
+            {-1: accumulate.largest}
+            if isinstance(accumulate, GradientNoise)
+            else accumulation_schedule.parse_schedule(accumulate)
+        )
+        self.rounds_done = 0  # The number of committed rounds of the current step.
+        self.gradients = GradientSum(measures_norm=self.measures_noise)
+        self.noise = NoiseEstimate()
+        self._factor, self._rule = 1.0, _RULES.get(lr_rule or "")
+        self._scaled: set[int] = set()  # The IDs of the parameter groups whose learning rate is scaled right now.
+        self._clear()
+
+    def _clear(self) -> None:
+        self.rounds_done = self.samples = 0
+        self.metrics: dict[str, tuple[float, float]] = {}  # The mean and the total weight, by name.
+        self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
+        self.gradients.clear()
+
+    @property
+    def measures_noise(self) -> bool:
+        """Whether each slot must report the squared norm of its gradient."""
+        return self._adaptive is not None
+
+    def continues_after(self, step: int) -> bool:
+        """Return whether another round follows the round with index ``step``, which is being computed."""
+        if not self.schedule:
+            return False
+        rounds = (
+            self.noise.rounds
+            if self._adaptive
+            else accumulation_schedule.rounds_at(self.schedule, step - self.rounds_done)
+        )
+        return self.rounds_done + 1 < rounds
+
+    def add(self, settled: Settled, samples: int) -> None:
+        """Add the metrics and the number of samples of a committed round."""
+        for (name, mean), weight in zip(settled.metrics.items(), settled.weights_of_metrics, strict=True):
+            before, total_weight = self.metrics.get(name, (mean, 0.0))
+            if total_weight and weight:
+                self.metrics[name] = (
+                    (before * total_weight + mean * weight) / (total_weight + weight),
+                    total_weight + weight,
+                )
+            else:  # The mean of a single round is not recomputed, because that could round it.
+                self.metrics[name] = (before, total_weight) if total_weight else (mean, weight)
+        if settled.nonfinite:
+            self.nonfinite += tuple((slot + self.rounds_done * self._slots, ids) for slot, ids in settled.nonfinite)
+        self.samples += samples
+        self.rounds_done += 1
+
+    def end(self) -> AccumulatedStep:
+        """Return the totals of the completed step, and reset them for the next one."""
+        slot_norm, count = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
+        if self._adaptive:
+            self.noise = accumulation_schedule.observe(
+                self.noise,
+                each=slot_norm,
+                mean=self.gradients.squared_norm,
+                count=count,
+                slots=self._slots,
+                largest=self._adaptive.largest,
+            )
+        self._factor = self._rule(self.rounds_done) if self._rule else 1.0
+        metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
+        noise = self.noise.scale * self.samples / count if count else 0.0
+        result = AccumulatedStep(self.rounds_done, self.samples, metrics, self.nonfinite, noise)
+        self._clear()
+        return result
+
+    def wrap_optimizers(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
+        """Make the optimizers scale their learning rate during ``step()``. Schedulers see the unscaled rate.
+
+        Raises:
+            UsageError: If an optimizer has no numeric learning rate.
+        """
+        for optimizer in {id(one): one for one in optimizers}.values() if self._rule else ():
+            if any(not isinstance(group.get("lr"), float | int | torch.Tensor) for group in optimizer.param_groups):
+                raise UsageError(
+                    f"lr_rule has nothing to act on: {type(optimizer).__name__} finds its learning rate by itself",
+                    hint="leave lr_rule out",
+                )
+            scaled_step = self._with_scaled_lr(type(optimizer).__name__, optimizer.step)
+            vars(optimizer)["step"] = types.MethodType(scaled_step, optimizer)
+
+    def _with_scaled_lr(self, name: str, step: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(step)  # Schedulers check for an attribute that they have set on this method.
+        def scaled_step(optimizer: torch.optim.Optimizer, closure: Any = None, **options: Any) -> Any:
+            if closure is not None:
+                raise UsageError(
+                    f"lr_rule does not go with {name}.step(closure): the batch is not known before the closure has run",
+                    hint="compute the gradient first, then call step() without a closure; or leave lr_rule out",
+                )
+            if self._factor == 1.0:
+                return step(**options)
+            # A wrapper can share its parameter groups with the optimizer inside it.
+            groups = [(group, group["lr"]) for group in optimizer.param_groups if id(group) not in self._scaled]
+            for group, lr in groups:
+                group["lr"] = lr * self._factor
+                self._scaled.add(id(group))
+            try:
+                return step(**options)
+            finally:
+                for group, lr in groups:
+                    group["lr"] = lr
+                    self._scaled.remove(id(group))
+
+        return scaled_step
+
+    def close(self) -> None:
+        """Stop scaling the learning rate."""
+        self._factor = 1.0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the committed rounds of the current step and the noise estimate."""
+        return {
+            "done": self.rounds_done,
+            "samples": self.samples,
+            "metrics": self.metrics,
+            "nonfinite": self.nonfinite,
+            "gradients": self.gradients.export(),
+            "noise": dataclasses.astuple(self.noise),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a state that :meth:`state_dict` returned."""
+        self.rounds_done, self.samples = state["done"], state["samples"]
+        self.metrics, self.nonfinite = dict(state["metrics"]), state["nonfinite"]
+        self.gradients.load(state["gradients"])
+        self.noise = NoiseEstimate(*state["noise"])

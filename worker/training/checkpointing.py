@@ -1,0 +1,567 @@
+"""Copies the training state at step boundaries: for checkpoints, for memory snapshots and for joining workers.
+
+A background thread copies the state before a step while that step's forward and backward passes run. The files of a
+checkpoint are written immediately, but they are reported only after the step is committed and the copy matches the
+digests that the workers agreed on.
+
+Normally every worker writes a share of a checkpoint, and the checkpoint service commits it. Without the broker, the
+ring agrees on an *offline checkpoint* instead. The worker that computed the first micro-batch writes all of its files,
+commits it and applies the retention policy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+
+from reknit.checkpoint.commit import commit
+from reknit.checkpoint.delete import delete, remove_directory, tidy
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.local_cache import note_uploaded
+from reknit.checkpoint.manifest import (
+    INDEX_NUMBER,
+    MANIFEST,
+    Manifest,
+    StoredFile,
+    assign,
+    directory_name,
+    is_offline_checkpoint,
+    last_checkpoint_id,
+    list_manifests,
+    measured_checkpoint_id,
+    offline_checkpoint_id,
+)
+from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.policy import expendable
+from reknit.checkpoint.storage import Folder, is_address
+from reknit.checkpoint.tensor_layout import Layout, chunk_count
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointHeld,
+    CheckpointRequested,
+    CheckpointWritten,
+    Event,
+)
+from reknit.runtime import _torch_compat, log
+from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable
+from reknit.sampling.sample_order import known_course
+from reknit.worker.collective.step_agreement import Committed
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.checkpoint_timing import FINAL_UPLOAD_TIMEOUT
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.tasks import StateCopy
+from reknit.worker.state.chunk_writer import Writer
+from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
+from reknit.worker.state.finite_check import weights_are_finite
+from reknit.worker.state.snapshot import Snapshot, Snapshotter
+from reknit.worker.state.tracked import Tracked
+
+from .memory_snapshots import MemorySnapshots
+
+STANDBY_WRITERS = 2
+"""The number of workers after the first one that announce their copy even if they have no file to write."""
+_Versions = tuple[dict[int, int], dict[int, int]]
+"""The version counters of the parameters and of the buffers, by tensor ID."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _HeldSnapshot:
+    """A confirmed copy of the state, kept in case files of its checkpoint are reassigned to this worker."""
+
+    snapshot: Snapshot
+    writers: tuple[str, ...]  # The workers that hold the same copy.
+    check: Callable[[], str]  # Returns why the copy is invalid, or an empty string.
+
+
+class Checkpointer:
+    """Takes the copies of the state, and has them written or sent.
+
+    Args:
+        driver: The interface to the ring protocol.
+        tracked: The tracked objects.
+        snapshotter: Copies the state for checkpoints and joining workers.
+        digests: The digests that a copy must match, or None if the workers do not compare their weights.
+        export_script: Returns the serialized ``ScriptState``.
+        export_ledger: Returns the records of committed steps that may not be in the event log yet.
+
+    Attributes:
+        checkpoint_id: The latest checkpoint that the ring agreed on, or an empty string.
+        checkpoint_step: The step before which the latest checkpoint is taken, or -1.
+        stall_seconds: The CPU time that the training thread has spent on that checkpoint.
+        memory: The snapshots in the node's memory.
+    """
+
+    def __init__(
+        self,
+        driver: RingDriver,
+        tracked: Tracked,
+        snapshotter: Snapshotter,
+        digests: tuple[WeightsDigest, OptimizerDigest] | None,
+        *,
+        export_script: Callable[[], bytes] = bytes,
+        export_ledger: Callable[[], bytes] = bytes,
+    ) -> None:
+        context = driver.context
+        self.memory = MemorySnapshots(context, tracked, export_ledger, export_script)
+        self.checkpoint_step = self._changed_at = self._torn_at = -1
+        self.stall_seconds = 0.0
+        self._digests = digests
+        self._export_script = export_script
+        self._readers: dict[int, Callable[[Layout, memoryview], int]] = {}
+        self._lock = threading.Lock()
+        self._copied: dict[int, tuple[str, Snapshot, tuple[str, ...]]] = {}
+        self._agreed_digests: tuple[int, int, int] = (-1, 0, 0)
+        self._worker = context.worker
+        self._driver = driver
+        self._offline = OfflineCommitter(driver)
+        self._post = self._offline.report
+        self._tracked = tracked
+        self._snapshotter = snapshotter
+        self._export_ledger = export_ledger
+        self._versions: _Versions = {}, {}
+        self._changes_weights_early = False  # Whether the script modifies weights before its micro-batch loop.
+        self._writer = (
+            Writer(
+                context.worker,
+                job=context.job,
+                checkpoint_dir=context.checkpoint_dir,
+                keep=context.checkpoint_keep,
+                upload_limit=context.upload_limit * 2**20 / max(1, context.nproc_per_node),
+                post=self._post,
+                finite=self._is_finite,
+            )
+            if context.checkpoint_dir
+            else None
+        )
+        self._held: dict[str, _HeldSnapshot] = {}
+        self._warm = False
+        self._scheduled: tuple[str, Committed] | None = None
+        self.checkpoint_id = ""
+
+    def on_event(self, event: Event) -> None:
+        """Handle an event of the checkpoint service. This runs on the bus thread."""
+        if isinstance(event, CheckpointRequested):
+            if event.reassigned:
+                self._write_reassigned(event)
+        elif isinstance(event, CheckpointCommitted | CheckpointFailed):
+            if self._writer is not None:
+                self._writer.cancel(event.checkpoint)
+            self._held.pop(event.checkpoint, None)
+
+    def schedule(self, committed: Committed) -> None:
+        """Schedule the checkpoint that the ring agreed to take after a step, if there is one.
+
+        The ring can agree on the same ID twice if a worker received the request late. The second time is ignored.
+        """
+        checkpoint = committed.settled.checkpoint
+        if checkpoint and checkpoint != self.checkpoint_id:
+            self.checkpoint_id = checkpoint
+            self._scheduled = (checkpoint, committed)
+            self.checkpoint_step = committed.step + 1
+
+    def begin_step(self, step: int, last: Committed | None) -> None:
+        """Start the checkpoint or the memory snapshot of the state before ``step``, if one is due.
+
+        ``last`` is the preceding step, or None if no memory snapshot may be taken of this state.
+        """
+        self.start_checkpoint(step)
+        if last is not None and step != self.checkpoint_step:
+            self.memory.begin(step, last)
+        copying = self._is_copying(step)
+        if copying and self._changes_weights_early:
+            self.wait()
+        self._versions = self._tensor_versions() if copying else ({}, {})
+
+    def before_micro_batches(self, step: int) -> None:
+        """Check whether the script has modified the state since :meth:`begin_step` started to copy it.
+
+        The copy then cannot be compared with the step's digests. If the script modified weights without waiting for
+        the copy, the copy is torn and is discarded.
+        """
+        if self._is_copying(step) and self._versions[0] and self._versions != (current := self._tensor_versions()):
+            self._changed_at = step
+            before = self._versions[0]
+            if not self._changes_weights_early and any(before.get(key, new) != new for key, new in current[0].items()):
+                self._changes_weights_early, self._torn_at = True, step
+
+    def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
+        """Take a checkpoint of the state after ``committed``, which was evaluated and may be the best so far."""
+        step = committed.step + 1
+        if self._writer is not None and self.checkpoint_step != step:
+            self._scheduled = measured_checkpoint_id(self._driver.context.run, step, committed.generation), committed
+            self.checkpoint_step = step
+            if next_step_started:
+                self.start_checkpoint(step)
+        self.wait()  # The script can modify the weights before its micro-batch loop.
+
+    def save_final(self, last: Committed | None, timeout: float) -> None:
+        """Save the final state, so that the run can be extended later.
+
+        Args:
+            last: The last step of the run, or None if this worker did not apply it.
+            timeout: The time in seconds to wait for the files.
+        """
+        driver = self._driver
+        total, weights = driver.state.total, driver.state.weights
+        final = last_checkpoint_id(driver.context.run, total, last.generation) if last is not None else ""
+        offline = last is not None and last.settled.offline
+        if last is not None and not offline and self.checkpoint_step != total:
+            self._start_final(last, final)
+        self.wait()
+        self.confirm(total, weights.digest_of(total), weights.state)
+        if not offline and not self._wait_for_final_commit() and last is not None and self.checkpoint_id != final:
+            # When a run stops, the service cancels a checkpoint that it requested earlier, even if it was taken.
+            self._start_final(last, final)
+            self.wait()
+            self.confirm(total, weights.digest_of(total), weights.state)
+            self._wait_for_final_commit()
+        if last is not None and (offline or driver.sink.offline) and driver.state.leave_checkpoint.saved < total:
+            self._save_final_offline(last, weights.digest_of(total), weights.state, timeout)
+        self.close(timeout)
+
+    def _wait_for_final_commit(self) -> bool:
+        """Wait for the commit of the final checkpoint, and return False if the service has canceled it.
+
+        No worker exits earlier, because it may have to write the files of a worker that is killed.
+        """
+        driver, checkpoint = self._driver, self.checkpoint_id
+        with driver.lock:
+            driver.send(ev.FinalCheckpointTaken(checkpoint))
+            while (
+                self.checkpoint_step == driver.state.total and driver.state.leave_checkpoint.saved < driver.state.total
+            ):
+                if driver.state.leave_checkpoint.was_cancelled(checkpoint):
+                    return False
+                remaining = driver.state.leave_checkpoint.remaining(time.monotonic())
+                if remaining <= 0 or driver.sink.offline:
+                    break
+                driver.wait(min(remaining, 0.25))
+        return True
+
+    def _start_final(self, committed: Committed, checkpoint: str) -> None:
+        """Start the checkpoint of the final state, which follows the step ``committed``."""
+        if self._writer is not None:
+            self.checkpoint_id, self._scheduled = checkpoint, (checkpoint, committed)
+            self.checkpoint_step = committed.step + 1
+            self.start_checkpoint(self.checkpoint_step)
+
+    def _save_final_offline(self, committed: Committed, weights: int, state: int, timeout: float) -> None:
+        """Save the run's last state without the checkpoint service, and wait for the commit.
+
+        ``weights`` and ``state`` are the digests that all workers agreed on after ``committed``.
+        """
+        context, step = self._driver.context, committed.step + 1
+        if not (is_offline_checkpoint(self.checkpoint_id) and self.checkpoint_step == step):
+            self._start_final(committed, offline_checkpoint_id(context.run, step, committed.generation))
+        self.wait()
+        self.confirm(step, weights, state)
+        self._offline.wait(FINAL_UPLOAD_TIMEOUT if is_address(context.checkpoint_dir) else timeout)
+
+    def start_checkpoint(self, step: int) -> None:
+        """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
+        if not self._warm and step > 0 and (self._writer is not None or self._driver.state.generation > 0):
+            # The state has its final size after the first optimizer step. Touch the memory before it is needed.
+            self._warm = True
+            # `Inspection` reports an unserializable state, and training continues.
+            with contextlib.suppress(StateError):
+                if self._writer is not None:
+                    self._snapshotter.prepare()
+                else:
+                    self._snapshotter.measure()
+        if self._scheduled is None or self._writer is None:
+            return
+        checkpoint, committed = self._scheduled
+        self._scheduled = None
+        if committed.step + 1 != step:
+            return
+        writers = [r.worker for r in committed.owners]
+        offline = is_offline_checkpoint(checkpoint)
+        if offline:
+            writers = writers[:1]
+        if self._worker not in writers:
+            return
+        if offline:
+            self._offline.started(checkpoint)
+        cpu_start = time.thread_time()
+        if self._digests is not None:
+            self._digests[0].renew()
+            self._readers = {**dict(list(self._readers.items())[-1:]), step: self._digests[0].reader()}
+        future = self._start(step, committed.chain, committed.generation, checkpoint)
+        if future is not None:
+            script = self._export_script()
+            self.stall_seconds = time.thread_time() - cpu_start
+            future.add_done_callback(lambda done: self._write(done, checkpoint, writers, script))
+
+    def copy_for_joining_workers(self, step: int, chain: int) -> None:
+        """Copy the state before ``step`` for all joining workers that wait for it."""
+        generation, ledger = self._driver.state.generation, self._export_ledger()
+        self._driver.send(ev.CopyStarted(step))
+        try:
+            script = self._export_script()
+            future = self._snapshotter.begin(step, chain=chain, generation=generation, for_learners=True)
+        except StateError as error:  # Every other worker would fail in the same way.
+            self._driver.send(ev.CopyFailed(str(error), permanent=True))
+            return
+        future.add_done_callback(lambda done: self._serve_copy(done, ledger, script))
+
+    def wait(self) -> None:
+        """Wait until all copies are complete. The weights can be modified afterwards."""
+        self._snapshotter.wait()
+        self.memory.wait()
+
+    def close(self, seconds: float) -> None:
+        """Wait up to ``seconds`` for the files that are being written."""
+        if self._writer is not None:
+            self._writer.close(seconds)
+
+    def _start(self, step: int, chain: int, generation: int, checkpoint: str) -> Future[Snapshot] | None:
+        try:
+            return self._snapshotter.begin(step, chain=chain, generation=generation)
+        except StateError as error:
+            self._post(CheckpointFailed(checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker))
+            return None
+
+    def _write(self, done: Future[Snapshot], checkpoint: str, writers: Sequence[str], script: bytes) -> None:
+        assert self._writer is not None
+        error = done.exception()
+        if error is not None:
+            self._post(CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker))
+            return
+        snapshot = done.result()
+        snapshot.script = script
+        # Iterate over a copy, because the bus thread also removes entries.
+        for older in set(self._held) - {checkpoint}:
+            self._held.pop(older, None)
+        # The files are written while the step that confirms them is computed.
+        self._writer.write(snapshot, checkpoint, self._share(snapshot, writers), writers=writers, held=True)
+        with self._lock:
+            self._copied[snapshot.step] = (checkpoint, snapshot, tuple(writers))
+        self._release_if_confirmed()
+
+    def _is_copying(self, step: int) -> bool:
+        return self.checkpoint_step == step or self.memory.is_pending(step)
+
+    def _tensor_versions(self) -> _Versions:
+        parameters, buffers = (
+            {id(tensor): _torch_compat.tensor_version(tensor) for _, tensor in named}
+            for named in (self._tracked.parameters(), self._tracked.buffers())
+        )
+        return parameters, buffers
+
+    def _is_finite(self, snapshot: Snapshot) -> bool:
+        return weights_are_finite(snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()})
+
+    def confirm(self, step: int, weights: int, state: int) -> None:
+        """Record the digests that all workers had before ``step``. A digest of 0 was not compared."""
+        if step == self._changed_at:
+            weights = state = 0
+        with self._lock:
+            self._agreed_digests = (step, weights, state)
+        self._release_if_confirmed()
+        self.memory.committed(step, lambda snapshot: self._mismatch(snapshot, weights, 0))
+
+    def discard(self) -> None:
+        """Discard all copies, because another state was loaded."""
+        self.memory.discard()
+        with self._lock:
+            discarded, self._copied = list(self._copied.values()), {}
+        for checkpoint, snapshot, _ in discarded:
+            assert self._writer is not None
+            self._writer.cancel(checkpoint)
+            self._fail(checkpoint, snapshot.step, "its state was not the run's")
+
+    def _release_if_confirmed(self) -> None:
+        """Release the checkpoint that is both copied and confirmed. The thread that is second does this."""
+        with self._lock:
+            step, weights, state = self._agreed_digests
+            ready = self._copied.pop(step, None)
+            # The checkpoint service times out checkpoints that missed their comparison, but not offline ones.
+            missed = [
+                copied_step
+                for copied_step, (name, _, _) in self._copied.items()
+                if copied_step < step and is_offline_checkpoint(name)
+            ]
+            abandoned = [(self._copied.pop(copied_step)[0], copied_step) for copied_step in missed]
+        for name, copied_step in abandoned:
+            assert self._writer is not None
+            self._writer.cancel(name)
+            self._fail(name, copied_step, "the copy of the state was finished too late to be verified")
+        if ready is None:
+            return
+        checkpoint, snapshot, writers = ready
+        self._release(checkpoint, snapshot, writers, lambda: self._mismatch(snapshot, weights, state))
+
+    def _mismatch(self, snapshot: Snapshot, weights: int, state: int) -> str:
+        """Return why a copy is invalid, or an empty string. This runs on a background thread."""
+        if snapshot.step == self._torn_at:
+            return "the script has changed weights while they were copied; from now on it waits for that"
+        if self._digests is None:
+            return ""
+        read_weights, optimizer_digest = self._readers.get(snapshot.step, self._digests[0].of), self._digests[1]
+        try:
+            same = (not weights or read_weights(snapshot.layout, snapshot.memory) == weights) and (
+                not state or optimizer_digest.of(snapshot.layout, snapshot.memory) == state
+            )
+        except (KeyError, ValueError):
+            return ""  # The script has replaced layers since the copy was taken, so the names differ.
+        return "" if same else "its copy of the state is not what the workers agreed on: bad memory?"
+
+    def _fail(self, checkpoint: str, step: int, reason: str) -> None:
+        reason = f"{self._worker}: {reason}"
+        self._post(CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, worker=self._worker))
+
+    def _share(self, snapshot: Snapshot, writers: Sequence[str]) -> Sequence[int]:
+        """Return the numbers of the files that this worker writes."""
+        assert self._writer is not None
+        chunks = chunk_count(snapshot.layout.total, self._writer.chunk_bytes)
+        return assign([INDEX_NUMBER, *range(chunks)], writers).get(self._worker, ())
+
+    def _release(
+        self, checkpoint: str, snapshot: Snapshot, writers: tuple[str, ...], check: Callable[[], str] = str
+    ) -> None:
+        assert self._writer is not None
+        snapshot.seconds += self.stall_seconds
+        self._held[checkpoint] = _HeldSnapshot(snapshot, writers, check)
+        self._writer.release(checkpoint, check)
+        if not self._share(snapshot, writers) and self._worker in writers[: 1 + STANDBY_WRITERS]:
+            # The first worker writes a small state alone. If it dies, the service must know which other workers have a
+            # copy.
+            self._driver.sink.post(
+                CheckpointHeld(
+                    checkpoint=checkpoint,
+                    step=snapshot.step,
+                    worker=self._worker,
+                    chunks=chunk_count(snapshot.layout.total, self._writer.chunk_bytes),
+                    generation=snapshot.generation,
+                    chain=snapshot.chain,
+                    writers=writers,
+                )
+            )
+
+    def _write_reassigned(self, event: CheckpointRequested) -> None:
+        copy = self._held.get(event.checkpoint)
+        files = event.reassigned.get(self._worker, ())
+        if copy is not None and files and self._writer is not None:
+            self._writer.release(event.checkpoint, copy.check)
+            self._writer.write(copy.snapshot, event.checkpoint, files, writers=copy.writers, held=True)
+
+    def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
+        error = done.exception()
+        if error is not None:  # The joining workers then ask another worker.
+            self._driver.send(ev.CopyFailed(f"the copy failed: {error}"))
+            return
+        snapshot = done.result()
+        self._driver.send(
+            ev.CopyFinished(
+                StateCopy(snapshot.step, snapshot.chain, snapshot.layout.encode(), snapshot.memory, ledger, script)
+            )
+        )
+
+
+_STORAGE_ERRORS = (CheckpointError, StoreUnreachable, OSError)
+_log = log.get("checkpoint")
+
+
+class OfflineCommitter:
+    """Commits offline checkpoints from the writer's reports, and publishes the reports of all other checkpoints."""
+
+    def __init__(self, driver: RingDriver) -> None:
+        self._driver = driver
+        self._files: dict[str, dict[int, CheckpointWritten]] = {}
+
+    def started(self, checkpoint: str) -> None:
+        """Note that this worker has started to write an offline checkpoint."""
+        self._driver.send(ev.OfflineCheckpointStarted(checkpoint))
+
+    def wait(self, timeout: float) -> None:
+        """Wait until all started checkpoints are committed or have failed."""
+        driver = self._driver
+        if not driver.wait_until(lambda: not driver.state.offline_schedule.writing, timeout):
+            print_notice(f"checkpoint failed: it was not committed within {timeout:g} s")
+
+    def report(self, event: CheckpointWritten | CheckpointFailed) -> None:
+        """Handle a written file or a failure. The last file of a checkpoint commits it on the calling thread."""
+        if not is_offline_checkpoint(event.checkpoint):
+            self._driver.sink.post(event)
+        elif isinstance(event, CheckpointFailed):
+            self._fail(event.checkpoint, event.step, event.reason)
+        elif not event.waits:
+            files = self._files.setdefault(event.checkpoint, {})
+            files[event.chunk] = event
+            if len(files) == event.chunks + 1:
+                try:
+                    self._commit(files)
+                except _STORAGE_ERRORS as error:
+                    self._fail(event.checkpoint, event.step, str(error))
+                else:
+                    self._finish(event.checkpoint)
+
+    def _commit(self, files: dict[int, CheckpointWritten]) -> None:
+        driver, context = self._driver, self._driver.context
+        root = folder_at(context.checkpoint_dir)
+        listed = list_manifests(root, context.job)
+        lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        parent = next((item.manifest.checkpoint for item in lineage if item.manifest is not None), "")
+        manifest = commit(root, self._draft(files, parent))
+        print_notice(
+            f"checkpoint of step {manifest.step} written without the broker: {root / context.job / manifest.directory}"
+        )
+        driver.send(ev.OfflineCheckpointCommitted(manifest.step, sum(file.cost for file in files.values())))
+        try:
+            if is_address(context.checkpoint_dir):
+                note_uploaded(context.checkpoint_dir, manifest)
+            self._apply_retention(root)
+        except _STORAGE_ERRORS as error:
+            _log.warning("failed to delete old checkpoints; will retry after the next checkpoint", reason=str(error))
+
+    def _draft(self, files: dict[int, CheckpointWritten], parent: str) -> Manifest:
+        context, terms, index = self._driver.context, self._driver.terms, files[INDEX_NUMBER]
+        schedule = known_course(terms)
+        stored = {
+            number: StoredFile(number=number, file=file.file, bytes=file.bytes, hash=file.hash, worker=file.worker)
+            for number, file in files.items()
+        }
+        return Manifest(
+            checkpoint=index.checkpoint,
+            number=0,
+            job=context.job,
+            run=context.run,
+            step=index.step,
+            index=stored[INDEX_NUMBER],
+            chunks=tuple(stored[number] for number in range(index.chunks)),
+            epoch=schedule.epoch_of(index.step) if schedule else 0,
+            seed=terms.seed if terms else 0,
+            terms=terms,
+            generation=index.generation,
+            chain=index.chain,
+            parent=parent,
+            bytes=sum(file.bytes for file in files.values()),
+            finite=index.finite,
+        )
+
+    def _apply_retention(self, root: Folder) -> None:
+        context = self._driver.context
+        listed = list_manifests(root, context.job)
+        for path, _, _ in expendable(listed, run=context.run, keep=context.checkpoint_keep, goal=context.keep_best):
+            delete(path)
+
+    def _fail(self, checkpoint: str, step: int, reason: str) -> None:
+        print_notice(f"checkpoint failed: {reason}")
+        context = self._driver.context
+        if not is_address(context.checkpoint_dir):  # Free the disk for the next attempt.
+            path = folder_at(context.checkpoint_dir) / context.job / directory_name(step, checkpoint)
+            with contextlib.suppress(OSError):
+                if not (path / MANIFEST).exists():
+                    tidy(path, frozenset())
+                    remove_directory(path)
+        self._finish(checkpoint)
+
+    def _finish(self, checkpoint: str) -> None:
+        self._files.pop(checkpoint, None)
+        self._driver.send(ev.OfflineCheckpointEnded(checkpoint))

@@ -1,1 +1,0 @@
-"""`ring.evaluate`: a dataset measured by all workers together."""

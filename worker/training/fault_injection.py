@@ -1,0 +1,111 @@
+"""Flips single bits on request, to test that silent data corruption is detected.
+
+A worker obeys ``job.chaos`` events only if the job was submitted with ``--allow-chaos``. Bits of the weights and of the
+optimizer state are flipped from another thread, possibly during a forward pass. A bit of a result is flipped by the
+training thread, just before it applies the result.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Iterator
+
+import torch
+
+from reknit.events import ChaosAsked
+from reknit.runtime import log
+from reknit.worker.ring.tasks import Result
+from reknit.worker.state.tracked import Tracked
+
+from .hooks import StepHook
+
+_MAX_DELAY = 0.002
+"""The maximum time in seconds from the start of a slot to a scheduled fault, so that it hits the forward pass."""
+_log = log.get("chaos")
+_rng = random.SystemRandom()
+"""The global generator belongs to the script, and it is reseeded for each slot."""
+
+
+class FaultInjector(StepHook):
+    """Injects the requested faults, either immediately or in the requested step."""
+
+    def __init__(self, worker: str, tracked: Tracked, *, allowed: bool) -> None:
+        self.injected: list[str] = []  # Descriptions of the flipped bits.
+        self._worker = worker
+        self._tracked = tracked
+        self._allowed = allowed
+        self._pending: list[ChaosAsked] = []
+        self._lock = threading.Lock()
+
+    def on_request(self, request: ChaosAsked) -> None:
+        """Handle a request for a fault. The bus thread calls this for the requests to all workers."""
+        if request.worker != self._worker:
+            return
+        if not self._allowed:
+            _log.warning("refused: this job was not submitted with --allow-chaos", fault=request.fault)
+            return
+        if request.at_step < 0 and request.target != "result":
+            self._flip(request)
+            return
+        with self._lock:
+            self._pending.append(request)
+
+    def offset(self, step: int) -> None:
+        """Start a timer for each fault in the weights or the optimizer state that is due."""
+        if not self._pending:
+            return
+        for request in self._due(step, {"weights", "moments"}):
+            threading.Timer(_rng.uniform(0.0, _MAX_DELAY), self._flip, (request,)).start()
+
+    def before_apply(self, step: int, result: Result) -> None:
+        """Inject the faults in the reduced gradient that are due."""
+        if not self._pending:
+            return
+        for request in self._due(step, {"result"}):
+            gradient = result.buffer[: result.shape.sections[0].gradients or None]
+            self._record(request, "result", flip(gradient.data, request.bit))
+
+    def _due(self, step: int, targets: set[str]) -> list[ChaosAsked]:
+        with self._lock:
+            due = [a for a in self._pending if a.target in targets and a.at_step <= step]
+            self._pending = [a for a in self._pending if a not in due]
+        return due
+
+    def _flip(self, request: ChaosAsked) -> None:
+        tensors = list(self._weights() if request.target == "weights" else self._moments())
+        sizes = [8 * tensor.untyped_storage().nbytes() for _, tensor in tensors]
+        if not sum(sizes):
+            _log.warning("nothing to flip", target=request.target)
+            return
+        offset = request.bit % sum(sizes) if request.bit >= 0 else _rng.randrange(sum(sizes))
+        for (name, tensor), size in zip(tensors, sizes, strict=True):
+            if offset < size:
+                flat = torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.detach().untyped_storage())
+                self._record(request, name, flip(flat.numpy().data, offset))
+                return
+            offset -= size
+
+    def _weights(self) -> Iterator[tuple[str, torch.Tensor]]:
+        yield from ((name, p) for name, p in self._tracked.parameters() if p.device.type == "cpu")
+
+    def _moments(self) -> Iterator[tuple[str, torch.Tensor]]:
+        for name, other in self._tracked.others.items():
+            if not isinstance(other, torch.optim.Optimizer):
+                continue
+            for number, state in enumerate(list(other.state.values())):
+                for key, value in list(state.items()):
+                    if isinstance(value, torch.Tensor) and value.dim() and value.device.type == "cpu":
+                        yield f"{name}.state.{number}.{key}", value
+
+    def _record(self, request: ChaosAsked, name: str, bit: int) -> None:
+        self.injected.append(f"{request.target}: bit {bit} of {name}")
+        _log.warning("a bit was flipped, as asked", target=request.target, where=name, bit=bit)
+
+
+def flip(raw: memoryview, bit: int = -1) -> int:
+    """Flip a bit in place and return its index. ``bit`` wraps around at the end, and -1 selects a random bit."""
+    flat = raw.cast("B")
+    bit = bit % (8 * flat.nbytes) if bit >= 0 else _rng.randrange(8 * flat.nbytes)
+    flat[bit // 8] ^= 1 << bit % 8
+    return bit

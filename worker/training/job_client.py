@@ -1,0 +1,199 @@
+"""A ring worker's connection to its job: the events that it receives, its heartbeats, and its requests."""
+
+from __future__ import annotations
+
+import os
+
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.events import (
+    ChaosAsked,
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    JobDoubted,
+    JobFinished,
+    JobStopAsked,
+    Member,
+    ShardsPlanned,
+    WorkerRefused,
+    WorldChanged,
+    heartbeats,
+)
+from reknit.runtime.errors import RefusedByJob
+from reknit.worker.collective.step_agreement import Plan
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.heartbeat import HeartbeatMeter
+from reknit.worker.ring.ring_thread import RingThread
+from reknit.worker.ring.verification import Diverged
+
+from .checkpointing import Checkpointer
+from .fault_injection import FaultInjector
+from .registration import Registration
+
+_SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job")
+
+
+class JobEventListener:
+    """Dispatches the job's events on the bus thread.
+
+    Attributes:
+        generation: The generation of the latest running membership.
+    """
+
+    def __init__(
+        self, driver: RingDriver, ring_thread: RingThread, checkpointer: Checkpointer, faults: FaultInjector
+    ) -> None:
+        self.generation = 0
+        self._members: tuple[str, ...] = ()
+        self._driver = driver
+        self._ring_thread = ring_thread
+        self._checkpointer = checkpointer
+        self._faults = faults
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The workers of the latest running membership in ring order, without those that the ring bypasses."""
+        driver = self._driver
+        if driver.state.bypassed and driver.state.generation == self.generation:
+            return tuple(worker for worker in self._members if worker not in driver.state.bypassed)
+        return self._members
+
+    def on_event(self, received: Received) -> None:
+        """Handle an event of the job."""
+        event, driver = received.event, self._driver
+        match event:
+            case WorldChanged(mode="ring"):
+                self._on_membership(event, received.trace)
+            case ShardsPlanned():
+                driver.send(ev.PlanReceived(Plan(event.generation, event.version, event.ranges)))
+            case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
+                self._on_checkpoint_event(event, received.trace)
+            case JobStopAsked():
+                # The request is for this run, because the subscription started when this worker did.
+                driver.send(ev.StopRequested(bool(driver.context.checkpoint_dir) and not event.at_once))
+            case WorkerRefused() if (event.worker, event.incarnation) == (driver.worker, driver.state.incarnation):
+                driver.send(ev.Failed(RefusedByJob(event.reason)))
+            case ChaosAsked():
+                self._faults.on_request(event)
+            case JobDoubted():
+                self._on_doubt(event)
+            case JobFinished() if event.run == driver.context.run and event.outcome != "completed":
+                driver.send(ev.RunEnded(f"the run is over: {event.outcome}"))
+            case _:
+                pass
+
+    def _on_membership(self, world: WorldChanged, trace: str) -> None:
+        if world.status == "running":
+            # A replacement has the name of the dead worker, but it must not inherit its role as the main process.
+            worker, incarnation = self._driver.worker, self._driver.state.incarnation
+            members = tuple(m.worker for m in world.members if m.worker != worker or m.incarnation == incarnation)
+            self._members, self.generation = members, world.generation
+        self._ring_thread.on_world(world, trace)
+
+    def _on_checkpoint_event(
+        self, event: CheckpointRequested | CheckpointCommitted | CheckpointFailed, trace: str
+    ) -> None:
+        driver = self._driver
+        if isinstance(event, CheckpointRequested):
+            driver.sink.trace_checkpoint(event.checkpoint, trace)
+        self._checkpointer.on_event(event)
+        driver.send(ev.CheckpointEventReceived(event))
+
+    def _on_doubt(self, event: JobDoubted) -> None:
+        """Fail if this worker has a step that a single worker committed and for which a peer had other weights."""
+        driver = self._driver
+        if event.run == driver.context.run and event.worker != driver.worker and driver.state.step > event.step:
+            hint = "nothing tells which of two is right: the run goes back to its last checkpoint"
+            driver.send(ev.Failed(Diverged(f"{event.worker} says: {event.reason}", hint=hint)))
+
+
+class JobClient:
+    """Starts and stops the ring thread, and joins and leaves the job.
+
+    Attributes:
+        bus: The connection to the broker, or None for a single worker without a launcher.
+    """
+
+    def __init__(
+        self,
+        *,
+        driver: RingDriver,
+        ring_thread: RingThread,
+        bus: BusThread | None,
+        registration: Registration,
+        events: JobEventListener,
+        meter: HeartbeatMeter,
+    ) -> None:
+        self.bus = bus
+        self.context = driver.context
+        self._driver = driver
+        self._ring_thread = ring_thread
+        self._registration = registration
+        self._events = events
+        self._meter = meter
+        self._heartbeat_ticks = -1  # The first tick always sends a heartbeat.
+
+    def start(self) -> None:
+        """Start the ring thread and register with the job. Without a launcher, form a ring of one worker."""
+        context = self.context
+        self._ring_thread.start()
+        if self.bus is None:
+            member = Member(
+                worker=context.worker, incarnation=context.incarnation, node=context.node, pid=os.getpid(), address=""
+            )
+            reason = "no launcher: a world of one"
+            self._ring_thread.on_world(
+                WorldChanged(generation=1, run=context.run, status="running", members=(member,), reason=reason)
+            )
+            return
+        self.bus.follow(self._events.on_event, job=context.job, areas=_SUBSCRIBED_AREAS, from_seq=0)
+        self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
+        self.register(-1)
+        latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged))
+        if latest is not None:  # The run is in progress, so this worker joins it.
+            self._events.on_event(latest)
+
+    def close(self) -> None:
+        """Stop the ring thread and close its connections."""
+        self._ring_thread.close()
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The current workers in ring order. This is empty until the first membership arrives."""
+        return self._events.members if self.bus is not None else (self.context.worker,)
+
+    @property
+    def generation(self) -> int:
+        """The generation of the latest running membership, to which the ring may not have switched yet."""
+        return self._events.generation
+
+    def print_on_main_process(self, text: str) -> None:
+        """Print a notice that is the same on all workers."""
+        if self.members[:1] == (self.context.worker,):
+            print_notice(text)
+
+    def register(self, last_step: int) -> None:
+        """Register with the job. ``last_step`` is the last step whose result this worker has, or -1."""
+        listener = self._ring_thread.listener
+        self._registration.send(last_step, listener.address if listener is not None else "")
+
+    def request_leave(self, reason: str) -> None:
+        """Ask to leave gracefully. The step loop then raises ``Left`` at a step boundary."""
+        self._driver.send(ev.LeaveRequested(reason))
+
+    def wait_until_released(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for a membership without this worker."""
+        state = self._driver.state
+        self._driver.wait_until(lambda: state.exit_reason or state.closed, timeout)
+
+    def flush(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds until pending data is sent to the peers and the ledger is stored."""
+        self._ring_thread.hand_over(timeout)
+
+    def _send_heartbeat(self) -> None:
+        self._heartbeat_ticks += 1
+        if self.bus is not None and self._heartbeat_ticks % heartbeats.one_in(len(self.members)) == 0:
+            self.bus.beat(self.context.job, self._meter.heartbeat())

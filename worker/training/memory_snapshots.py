@@ -1,0 +1,197 @@
+"""Snapshots of the training state in the node's memory, from which a run resumes if all of its workers are killed.
+
+All workers have the same state after each step, so no snapshot is sent over the network. On each node, one worker
+copies its state during the next step into memory that the agent owns (see ``worker/process/node_memory.py``). The
+snapshot becomes valid when that step is committed, which requires that all workers had equal weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.config.child_process_env import WorkerContext
+from reknit.runtime import log, msgpack_codec
+from reknit.runtime.errors import StateError
+from reknit.worker.collective.step_agreement import Committed
+from reknit.worker.process.cpu_priority import stand_back
+from reknit.worker.process.memory import Sealed
+from reknit.worker.state import memory_file, serialization
+from reknit.worker.state.finite_check import weights_are_finite
+from reknit.worker.state.memory_file import MemoryFile
+from reknit.worker.state.snapshot import Snapshot, Snapshotter
+from reknit.worker.state.tracked import Tracked
+
+MAX_OVERHEAD = 0.01
+"""The fraction of the training time that snapshots may take. The interval between them is chosen accordingly."""
+_LOCK_RETRY_SECONDS = 0.1
+"""The interval at which a worker checks whether the worker that takes the node's snapshots has exited."""
+_log = log.get("checkpoint")
+
+
+class MemorySnapshots:
+    """Takes memory snapshots and loads the latest one. Only the training thread calls its methods.
+
+    Args:
+        context: This worker's configuration.
+        tracked: The tracked objects.
+        export_ledger: Returns the records of committed steps that may not be in the event log yet. It is called on a
+            background thread.
+        export_script: Returns the serialized ``ScriptState``.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        tracked: Tracked,
+        export_ledger: Callable[[], bytes],
+        export_script: Callable[[], bytes],
+    ) -> None:
+        self._run, self._tracked = context.run, tracked
+        self._export_ledger, self._export_script = export_ledger, export_script
+        self._files = memory_file.opened(context.memory)
+        self._snapshotter = Snapshotter(tracked, warm=0, memory=self._older_file)
+        self._preparing: threading.Thread | None = None
+        self._pending: tuple[int, Future[Snapshot], bytes] | None = None
+        self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
+        self._target: MemoryFile | None = None
+        self._started_at = self._stall = self._next_at = 0.0
+
+    def begin(self, step: int, last: Committed) -> None:
+        """Start a snapshot of the state before ``step`` if one is due. ``last`` is the preceding step."""
+        if not self._files or self._pending is not None or time.monotonic() < self._next_at or not self._prepared():
+            return
+        self._started_at, cpu_start = time.monotonic(), time.thread_time()
+        try:
+            future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
+        except StateError:  # The state is not serializable, which `Inspection` reports.
+            self._files = ()
+            return
+        self._pending = step, future, self._export_script()
+        self._stall = time.thread_time() - cpu_start
+
+    def wait(self) -> None:
+        """Wait until the state is copied. The weights can be modified afterwards."""
+        self._snapshotter.wait()
+
+    def is_pending(self, step: int) -> bool:
+        """Return whether a snapshot of the state before ``step`` was started and is not sealed yet."""
+        copy = self._pending
+        return copy is not None and copy[0] == step
+
+    def committed(self, step: int, check: Callable[[Snapshot], str] = lambda _: "") -> None:
+        """Seal the snapshot of the state before ``step``, which has just been committed.
+
+        Args:
+            step: The committed step.
+            check: Returns why the snapshot is invalid, or an empty string. It is called on a background thread.
+        """
+        if self._pending is not None and self._pending[0] == step:
+            arguments = *self._pending[1:], check
+            threading.Thread(target=self._seal, args=arguments, name="snapshot-seal", daemon=True).start()
+
+    def discard(self) -> None:
+        """Discard the snapshots that this worker took, because its state may have been wrong."""
+        if self._preparing is not None:
+            self.clear()
+        self._pending = None
+
+    def clear(self) -> None:
+        """Invalidate all snapshots on this node."""
+        with self._lock:  # This also cancels a snapshot that is being sealed.
+            self._pending = None
+            for file in self._files:
+                file.clear()
+
+    def newest(self) -> Sealed | None:
+        """Return the description of this run's latest snapshot on this node, if there is one."""
+        file = memory_file.newest(self._files)
+        sealed = file.sealed() if file is not None else None
+        return sealed if sealed is not None and sealed.run == self._run else None
+
+    def load(self) -> tuple[Sealed, bytes, bytes]:
+        """Load the latest snapshot, and return its description, its ``ScriptState`` and its ledger records.
+
+        Raises:
+            LookupError: If there is no usable snapshot. The tracked objects are then unchanged.
+            StateError: If the snapshot does not match the tracked objects.
+        """
+        file = memory_file.newest(self._files)
+        # The worker that takes snapshots holds the lock permanently. Acquiring it again would release it afterwards.
+        lock = contextlib.nullcontext(True) if self._preparing is not None else memory_file.unchanged(self._files)
+        with lock as is_locked:
+            if file is None or not is_locked:
+                raise LookupError("the copy in the node's memory is being replaced")
+            try:
+                sealed, memory, rest = file.read()
+            except (StateError, OSError) as error:
+                raise LookupError(str(error)) from error
+            encoded, script, ledger = msgpack_codec.unpack(rest)
+            layout = Layout.decode(encoded)
+            if not weights_are_finite(layout, memory, {name for name, _ in self._tracked.parameters()}):
+                raise LookupError(f"weights in the copy of step {sealed.step} in the node's memory are NaN or Inf")
+            try:
+                serialization.load(self._tracked, layout, memory)
+            except StateError:  # The next worker then resumes from a checkpoint.
+                self.clear()
+                raise
+            return sealed, script, ledger
+
+    def _prepared(self) -> bool:
+        """Return whether this worker takes the node's snapshots and has finished allocating their memory."""
+        if self._preparing is None:
+            if not self._files[0].lock(fcntl.LOCK_EX):
+                self._next_at = time.monotonic() + _LOCK_RETRY_SECONDS
+                return False
+            size = self._snapshotter.measure()
+            self._preparing = threading.Thread(target=self._prepare, args=(size,), name="snapshot-memory", daemon=True)
+            self._preparing.start()
+        return not self._preparing.is_alive() and bool(self._files)
+
+    def _prepare(self, size: int) -> None:
+        stand_back()
+        try:
+            for file in self._files:
+                file.prepare(size)
+        except (StateError, OSError) as error:
+            self._disable(error)
+
+    def _older_file(self) -> MemoryFile:
+        """Return the file that does not hold the latest snapshot."""
+        self._target = next(file for file in self._files if file is not memory_file.newest(self._files))
+        return self._target
+
+    def _seal(self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]) -> None:
+        stand_back()
+        try:
+            snapshot = copying.result()
+            if problem := check(snapshot):
+                _log.debug("a copy in the node's memory is left out", step=snapshot.step, reason=problem)
+            cpu_start = time.thread_time()
+            ledger = self._export_ledger()  # This can serialize hundreds of records while it holds the GIL.
+            self._stall += time.thread_time() - cpu_start
+            rest = msgpack_codec.pack([snapshot.layout.encode(), script, ledger])
+            with self._lock:
+                if self._pending is not None and self._pending[1] is copying and self._target is not None:
+                    if not problem:
+                        self._target.seal(
+                            run=self._run,
+                            step=snapshot.step,
+                            chain=snapshot.chain,
+                            generation=snapshot.generation,
+                            size=snapshot.layout.total,
+                            rest=rest,
+                        )
+                    self._next_at = self._started_at + (self._stall + snapshot.seconds) / MAX_OVERHEAD
+                    self._pending = None
+        except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
+            self._disable(error)
+
+    def _disable(self, error: Exception) -> None:
+        _log.warning("no copies of the state in the node's memory", reason=str(error))
+        self._files = ()

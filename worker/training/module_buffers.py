@@ -1,0 +1,434 @@
+"""Combines the values that the micro-batches of a step leave in the buffers of the tracked modules.
+
+Every slot of a step starts from the *committed* buffers. One of four strategies then reduces the slots' values:
+
+* ``mean``: the mean over all slots, weighted by samples. This suits running statistics.
+* ``placed``: for each element, or each row of a large buffer, the mean over the slots that wrote it. A statistic is
+  averaged, and an entry of a memory bank keeps the value that was written to it.
+* ``first``: the value of slot 0. This suits flags and masks.
+* ``merged``: the values of all slots are transferred, and the function from ``ring.merge`` combines them.
+
+An average is right for a statistic and wrong for a queue, and only the user knows which one a buffer is. A ``placed``
+buffer with several elements may therefore change only after ``ring.merge(name, "mean")``, unless it belongs to one of
+torch's own layers.
+
+A non-persistent buffer that the forward pass creates, or whose shape or dtype it changes, is a cache and is ignored
+from then on. A persistent buffer must keep its shape.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from reknit.checkpoint.formats.non_tensor_codec import dtype_name, dtype_named
+from reknit.runtime import _torch_compat
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.worker.collective.flat_layout import TensorSpec
+from reknit.worker.data.random_generators import preserve_rng
+from reknit.worker.state.tracked import Merge, Tracked
+
+_FLOATS = (torch.float32, torch.bfloat16, torch.float16)
+_DOUBLES = (torch.float64, torch.int64, torch.int32, torch.int16)
+_SMALL = (torch.bool, torch.uint8, torch.int8)
+_ROW_WISE_THRESHOLD = 1 << 16
+"""Larger buffers count their writers per row, because a count per element would double their size."""
+_MAX_EXACT_INTEGER = 2**50
+"""The largest integer for which the fp64 mean of equal values is exact."""
+CHANGED_FORM = 4096.0
+"""The count that a slot reports if a buffer's shape or dtype changed. A step has fewer slots than this."""
+
+Cell = tuple[str, int]
+"""The section and the length of a part of the flat buffer. The length is in elements, or in bytes for ``raw``."""
+Form = tuple[torch.dtype, tuple[int, ...]]
+_HINT = (
+    "register it with persistent=False if it is a cache; else say how the micro-batches' values become one: "
+    'ring.merge("{}", "last"), or "sum", "min", "max", or a function; see docs/script.md, State'
+)
+
+
+class UndeclaredBufferError(UnsupportedInRingMode):
+    """A micro-batch changed a buffer, and the script has not declared how to combine the micro-batches' values."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"the buffer {name} changes in the forward pass, and the script has not declared how to combine the values "
+            "of a step's micro-batches",
+            hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function '
+            "for a queue (see docs/script.md, Buffers). With a Trainer, use restart mode",
+        )
+        self.name = name
+
+
+@dataclasses.dataclass(slots=True)
+class BufferEntry:
+    """A module buffer in the flat layout."""
+
+    name: str
+    module: torch.nn.Module
+    attribute: str
+    transient: bool
+    form: Form  # The dtype and shape after a micro-batch.
+    committed: torch.Tensor | None  # The value from which every slot starts, or None if the forward pass creates it.
+    how: str
+    merge: Merge | None
+    cells: list[Cell]  # The parts of the flat buffer that hold it.
+    units: int  # The number of elements or rows whose writers the `placed` strategy counts.
+    needs_declaration: bool  # Whether it is an error if a micro-batch changes the buffer.
+
+    @property
+    def current(self) -> torch.Tensor | None:
+        """The module's current tensor. The forward pass may have assigned a new one to the attribute."""
+        tensor = _torch_compat.own_buffers(self.module).get(self.attribute)
+        return tensor.detach() if tensor is not None and (tensor.requires_grad or tensor.is_inference()) else tensor
+
+    def restore(self) -> None:
+        """Restore the committed value."""
+        current, previous = self.current, self.committed
+        if (
+            current is not None
+            and previous is not None
+            and current.dtype is previous.dtype
+            and current.is_same_size(previous)
+        ):
+            current.copy_(previous)
+        elif not self.transient:
+            _torch_compat.own_buffers(self.module)[self.attribute] = None if previous is None else previous.clone()
+
+    def view(self, cells: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Reshape the buffer's cells of a flat buffer."""
+        dtype, shape = self.form
+        first, *rest = cells
+        if self.how == "first":
+            first = first.view(dtype).view(shape)
+        elif self.how == "merged":
+            first = first.view(-1, *shape)
+        else:
+            first = first.view(*shape, 2) if dtype.is_complex else first.view(shape)
+        return [first, *rest]
+
+    @property
+    def item(self) -> TensorSpec:
+        """The description of the buffer in the schema that the workers compare."""
+        return TensorSpec(self.name, dtype_name(self.form[0]), self.form[1], self.how)
+
+
+class ModuleBuffers:
+    """The module buffers that are part of the training state. Only the training thread uses this object."""
+
+    def __init__(self, tracked: Tracked, slots: int) -> None:
+        self._tracked = tracked
+        self._slots = slots
+        self.entries: list[BufferEntry] = []  # In the order of the layout.
+        self.version = 0  # Incremented whenever the layout changes.
+        self._buffer_counts = (0, 0)
+        self.rebuild(first=True)
+
+    def rebuild(self, *, first: bool = False, in_step: bool = False) -> None:
+        """Collect the buffers again, with their current shapes and dtypes.
+
+        Args:
+            first: Whether the first step has not started yet.
+            in_step: Whether the call follows a micro-batch. The committed values are then kept.
+
+        Raises:
+            UnsupportedInRingMode: If a micro-batch changed the shape of a persistent buffer.
+        """
+        self.version += 1
+        before = {entry.name: entry.committed for entry in self.entries}
+        seen: set[int] = set()
+        self.entries = []
+        for place in self._tracked.places():
+            tensor = place.tensor
+            if place.kind == "parameter" or tensor is None or id(tensor) in seen or place.name in self._tracked.caches:
+                continue
+            seen.add(id(tensor))
+            transient = place.kind == "transient"
+            committed = before.get(place.name) if in_step else tensor.detach().clone()
+            previous = before.get(place.name)
+            if transient and previous is not None and _form(previous) != _form(tensor):
+                # It may have grown on this worker only. The next slot reports that to all workers.
+                committed = previous
+            if transient and not first and place.name not in before:
+                self._tracked.caches.add(place.name)  # The forward pass created it and can create it again.
+                continue
+            form = _form(tensor if committed is None or not transient else committed)
+            if committed is not None and committed.numel() and form[1] != tuple(committed.shape):
+                raise UnsupportedInRingMode(
+                    f"{place.name} gets another size in forward, {tuple(committed.shape)} and then {form[1]}: "
+                    "no one value comes of what the micro-batches leave in it",
+                    hint="register it with persistent=False if it is a cache; else give it its last size at the start, "
+                    "and write by place",
+                )
+            self.entries.append(self._make_entry(place.name, place.module, place.attribute, form, committed))
+        self._buffer_counts = self._count()
+
+    def _count(self) -> tuple[int, int]:
+        return self._tracked.buffer_count(), len(self._tracked.caches)
+
+    def adopt(self, items: Sequence[TensorSpec]) -> None:
+        """Switch to the buffers that a result contains, in the result's order.
+
+        Raises:
+            StateError: If a buffer does not belong to any tracked module.
+        """
+        before = {entry.name: entry.committed for entry in self.entries}
+        self.entries = []
+        self.version += 1
+        for item in items:
+            module, attribute = self._tracked.owner(item.name)
+            form = dtype_named(item.dtype), item.shape
+            self.entries.append(self._make_entry(item.name, module, attribute, form, before.get(item.name)))
+        self._buffer_counts = self._count()
+
+    def _make_entry(
+        self,
+        name: str,
+        module: torch.nn.Module,
+        attribute: str,
+        form: Form,
+        committed: torch.Tensor | None,
+    ) -> BufferEntry:
+        transient = not _torch_compat.is_persistent(module, attribute)
+        merge = self._tracked.merge_of(name)
+        how = _strategy(module, form, transient=transient, merge=merge)
+        cells, units = _cells(form, how, self._slots)
+        needs_declaration = (
+            self._slots > 1
+            and math.prod(form[1]) > 1
+            and not _is_torch_layer(module)
+            and not self._tracked.declares(name)
+        )
+        return BufferEntry(
+            name, module, attribute, transient, form, committed, how, merge, cells, units, needs_declaration
+        )
+
+    @property
+    def committed(self) -> list[tuple[str, torch.Tensor]]:
+        """The names and values from which every slot of the current step starts."""
+        return [(entry.name, entry.committed) for entry in self.entries if entry.committed is not None]
+
+    @property
+    def outdated(self) -> bool:
+        """Whether the layout no longer matches the modules' buffers."""
+        return self._buffer_counts != self._count() or any(
+            not entry.transient and ((current := entry.current) is None or _form(current) != entry.form)
+            for entry in self.entries
+        )
+
+    def commit(self) -> None:
+        """Make the current values the committed ones."""
+        fitting = [
+            current if (current := entry.current) is not None and _form(current) == entry.form else None
+            for entry in self.entries
+        ]
+        if (self._buffer_counts != self._count() or any(current is None for current in fitting)) and self.outdated:
+            self.rebuild()
+            return
+        for entry, current in zip(self.entries, fitting, strict=True):
+            if current is not None:
+                entry.committed = current.clone()
+
+    def restore(self) -> None:
+        """Restore the committed values."""
+        for entry in self.entries:
+            entry.restore()
+
+    def write(self, views: Sequence[Sequence[torch.Tensor]], *, blocking: bool) -> list[float]:
+        """Write the values that the caller then weights by the slot's number of samples.
+
+        Args:
+            views: For each buffer, its cells in the flat buffer.
+            blocking: Whether copies from a device must finish before this method returns.
+
+        Returns:
+            For each buffer, 0 if the slot left it unchanged, 1 if it changed its value, or ``CHANGED_FORM``.
+        """
+        counts = []
+        for entry, cells in zip(self.entries, views, strict=True):
+            current, previous = entry.current, entry.committed
+            if current is None or _form(current) != entry.form:
+                counts.append(CHANGED_FORM)
+                for cell in cells:
+                    cell.zero_()
+                continue
+            changed = previous is None or _form(previous) != entry.form or not torch.equal(current, previous)
+            counts.append(float(changed))
+            if entry.how == "placed":
+                if changed and entry.needs_declaration:
+                    raise UndeclaredBufferError(entry.name)
+                _write_placed(entry, current, cells, changed=changed, blocking=blocking)
+            elif entry.how != "merged":
+                cells[0].copy_(as_real(current), non_blocking=not blocking)
+        return counts
+
+    def write_merged(self, views: Sequence[Sequence[torch.Tensor]], slot: int) -> None:
+        """Write the unweighted values of the buffers that have a merge function."""
+        for entry, cells in zip(self.entries, views, strict=True):
+            if entry.how == "merged" and (current := entry.current) is not None:
+                cells[0].zero_()
+                cells[0][slot].copy_(as_real(current))
+
+    def apply(
+        self, means: Sequence[torch.Tensor], views: Sequence[Sequence[torch.Tensor]], counts: Sequence[float], used: int
+    ) -> None:
+        """Set the buffers to the combined values of a reduced step, and commit them.
+
+        Args:
+            means: For each buffer, its first cell divided by the total weight.
+            views: For each buffer, its cells in the result.
+            counts: For each buffer, the sum over all slots of what :meth:`write` returned.
+            used: The number of slots that contained samples.
+        """
+        for entry, mean, cells, count in zip(self.entries, means, views, counts, strict=True):
+            if not 0 < count < CHANGED_FORM:
+                entry.restore()
+            if count >= CHANGED_FORM:
+                self._tracked.caches.add(entry.name)
+            elif count:  # An unchanged buffer is not averaged, because the mean of equal values can round.
+                value = _combine(entry, mean, cells, used)
+                current = entry.current
+                if current is None or _form(current) != entry.form:
+                    device = next((p.device for p in entry.module.parameters()), value.device)
+                    current = torch.empty(entry.form[1], dtype=entry.form[0], device=device)
+                    _torch_compat.own_buffers(entry.module)[entry.attribute] = current
+                as_real(current).copy_(value)
+        if any(entry.name in self._tracked.caches for entry in self.entries):
+            self.rebuild()
+        else:
+            self.commit()
+
+
+def as_real(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a real-valued view of a tensor. A complex tensor gets an additional dimension of size 2."""
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+@contextlib.contextmanager
+def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
+    """Restore the module buffers and the global random generators at the end of the block."""
+    device = torch.accelerator.current_accelerator()
+    module: Any = torch.get_device_module(device) if device is not None else None
+    on_devices = module is not None and hasattr(module, "get_rng_state_all") and module.is_initialized()
+    device_states = module.get_rng_state_all() if on_devices else []
+    places = [(p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None]
+    values = {id(tensor): tensor.detach().clone() for _, tensor in places}
+    tracked.settings.before_micro_batches()
+    try:
+        with preserve_rng():
+            yield
+    finally:
+        tracked.settings.after_micro_batches()
+        with torch.no_grad():
+            for place, tensor in places:
+                tensor.copy_(values[id(tensor)])
+                # The forward pass may have assigned another tensor to the attribute.
+                _torch_compat.own_buffers(place.module)[place.attribute] = tensor
+        if on_devices:
+            module.set_rng_state_all(device_states)
+
+
+def _is_torch_layer(module: torch.nn.Module) -> bool:
+    """Return whether the module is one of torch's own layers, such as spectral norm, and not just a container."""
+    origin = type(module).__module__
+    return origin.startswith("torch.") and origin not in {torch.nn.Module.__module__, torch.nn.Sequential.__module__}
+
+
+def _form(tensor: torch.Tensor) -> Form:
+    return tensor.dtype, tuple(tensor.shape)
+
+
+def _strategy(module: torch.nn.Module, form: Form, *, transient: bool, merge: Merge | None) -> str:
+    dtype, shape = form
+    if merge is not None:
+        return "merged"
+    if dtype not in (*_FLOATS, *_DOUBLES, *_SMALL):
+        return "mean" if dtype.is_complex else "first"
+    if _torch_compat.is_norm_layer(module) or transient:
+        return "mean" if dtype.is_floating_point else "first"
+    return "first" if dtype in _SMALL and math.prod(shape) > _ROW_WISE_THRESHOLD else "placed"
+
+
+def _cells(form: Form, how: str, slots: int) -> tuple[list[Cell], int]:
+    """Return a buffer's parts of the flat buffer, and the number of units for the ``placed`` strategy."""
+    dtype, shape = form
+    count = math.prod(shape)
+    if how == "first":
+        return [("raw", count * dtype.itemsize)], 0
+    section = "f8" if dtype in _DOUBLES or dtype == torch.complex128 else "f4"
+    if how == "merged":
+        return [(section, slots * count)], 0
+    if how == "mean":
+        return [(section, 2 * count if dtype.is_complex else count)], 0
+    units = shape[0] if count > _ROW_WISE_THRESHOLD else count
+    return [(section, count), (section, units)], units
+
+
+def _write_placed(
+    entry: BufferEntry, current: torch.Tensor, cells: Sequence[torch.Tensor], *, changed: bool, blocking: bool
+) -> None:
+    total, writers = cells
+    previous = entry.committed
+    if not changed:
+        total.zero_()
+        writers.zero_()
+        return
+    if (
+        not current.is_floating_point()
+        and current.numel()
+        and current.dtype == torch.int64
+        and int(current.abs().max()) > _MAX_EXACT_INTEGER
+    ):
+        raise UnsupportedInRingMode(
+            f"{entry.name} holds whole numbers of more than 50 bits, which cannot be averaged over the micro-batches",
+            hint=_HINT.format(entry.name),
+        )
+    written = torch.ones_like(current, dtype=torch.bool)
+    if previous is not None and _form(previous) == entry.form:
+        written = current != previous
+        if bool(previous.any()) and bool((written | (current == 0)).all()):
+            written = torch.ones_like(written)  # Every nonzero element changed, so this is a statistic with some zeros.
+    if entry.units != current.numel():
+        written = written.reshape(entry.units, -1).any(1)
+        current = torch.where(
+            written.view(entry.units, *([1] * (current.dim() - 1))), current, torch.zeros_like(current)
+        )
+    else:
+        current = torch.where(written, current, torch.zeros_like(current))
+    total.copy_(current, non_blocking=not blocking)
+    writers.copy_(written.reshape(-1), non_blocking=not blocking)
+
+
+def _combine(entry: BufferEntry, mean: torch.Tensor, cells: Sequence[torch.Tensor], used: int) -> torch.Tensor:
+    """Return the value that results from the values of all slots."""
+    if entry.how == "mean":
+        return mean
+    if entry.how == "first":
+        return cells[0]
+    dtype, shape = entry.form
+    previous = entry.committed if entry.committed is not None and _form(entry.committed) == entry.form else None
+    if entry.how == "merged":
+        assert entry.merge is not None
+        return _call_merge(entry, previous, [value.to(dtype) for value in cells[0][:used]])
+    total, writers = cells
+    divisors = writers.view(shape if entry.units == total.numel() else (entry.units, *([1] * (len(shape) - 1))))
+    combined = total / divisors.clamp(min=1e-30)
+    if not dtype.is_floating_point:
+        combined = combined.round()
+    return combined if previous is None else torch.where(divisors > 0, combined.to(dtype), previous.to("cpu"))
+
+
+def _call_merge(entry: BufferEntry, previous: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
+    assert entry.merge is not None
+    value = entry.merge(None if previous is None else previous.to("cpu"), values)
+    if tuple(getattr(value, "shape", (-1,))) != entry.form[1]:
+        raise UsageError(
+            f"the function given to ring.merge for {entry.name} returns something else than such a value",
+            hint=f"it gets (value before, list of the micro-batches' values) and returns a tensor of {entry.form[1]}",
+        )
+    return value

@@ -1,0 +1,181 @@
+"""Registers a worker with the job, together with the run configuration that must be equal on all workers.
+
+The configuration includes the *numeric contract*: every known setting, other than the data and the weights, that
+changes the bits of a gradient. Workers with equal contracts are expected to compute bitwise identical gradients.
+Redundant computation and the weight digest verify that they do.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import os
+import platform
+from collections.abc import Iterable
+
+import torch
+
+from reknit.bus.bus_thread import BusThread
+from reknit.events import Content, Terms, WorkerRegistered
+from reknit.worker.data import dataset_fingerprint
+from reknit.worker.data.batches import Batches
+from reknit.worker.process import packages_to_preload
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.state.tracked import Tracked
+
+from .module_buffers import preserve_buffers_and_rng
+
+
+class Registration:
+    """Publishes ``worker.registered`` before the first step, and again whenever this worker was evicted."""
+
+    def __init__(
+        self,
+        driver: RingDriver,
+        tracked: Tracked,
+        batches: Batches,
+        bus: BusThread | None,
+        accumulate: dict[int, int],
+    ) -> None:
+        context = driver.context
+        self._accumulate = accumulate
+        self._driver, self._tracked, self._batches, self._bus = driver, tracked, batches, bus
+        self._code = packages_to_preload.keep_with_script(context.sources) if context.sources else {}
+        self._content = Content()
+        if bus is not None and context.verify_weights:
+            with preserve_buffers_and_rng(tracked):
+                self._content = batches.content(
+                    dataset_fingerprint.AGAIN if context.attempt else dataset_fingerprint.SECONDS
+                )
+
+    def send(self, last_step: int, address: str) -> None:
+        """Register with the last step whose result this worker has, and the address at which peers connect to it."""
+        context, schedule = self._driver.context, self._batches.course
+        terms = self._driver.terms = Terms(
+            **dataclasses.asdict(schedule),
+            drawn=self._batches.first_order,
+            accumulate=self._accumulate,
+            parameters=self._tracked.signature(),
+            numerics=numeric_contract(p for _, p in self._tracked.parameters()),
+            verify=context.verify_weights,
+            transport=context.transport,
+            content=self._content,
+            code=self._code,
+        )
+        self._driver.sink.post(
+            WorkerRegistered(
+                worker=context.worker,
+                incarnation=self._driver.state.incarnation,
+                node=context.node,
+                run=context.run,
+                pid=os.getpid(),
+                address=address,
+                terms=terms,
+                has_state_of=last_step,
+                client_id=self._bus.client_id if self._bus else 0,
+            )
+        )
+
+
+_KERNEL_VARIABLES = (
+    "ATEN_CPU_CAPABILITY",
+    "CUBLAS_WORKSPACE_CONFIG",
+    "DNNL_DEFAULT_FPMATH_MODE",
+    "DNNL_MAX_CPU_ISA",
+    "MKL_CBWR",
+    "MKL_DEBUG_CPU_TYPE",
+    "MKL_ENABLE_INSTRUCTIONS",
+    "NVIDIA_TF32_OVERRIDE",
+    "ONEDNN_DEFAULT_FPMATH_MODE",
+    "ONEDNN_MAX_CPU_ISA",
+    "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE",
+)
+"""The environment variables with which math libraries select their kernels."""
+
+
+def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
+    """Return this process's numeric contract.
+
+    The configured number of intra-op threads affects results, but the number of cores does not. The instruction set,
+    the library versions, and the devices and memory formats of the parameters affect them too.
+    """
+    tensors = list(parameters)
+    settings = {
+        "torch": str(torch.__version__),
+        "threads": str(torch.get_num_threads()),
+        "interop": _interop(),
+        "machine": platform.machine(),
+        "cpu_capability": torch.backends.cpu.get_cpu_capability(),
+        "deterministic": str(torch.are_deterministic_algorithms_enabled()),
+        "mkldnn": str(torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled),
+        "mkldnn_fp32": _mkldnn_precision(),
+        "matmul_precision": torch.get_float32_matmul_precision(),
+        "default_dtype": str(torch.get_default_dtype()).removeprefix("torch."),
+        "flush_denormal": str(_flushes_denormals()),
+        "nnpack": str(torch.backends.nnpack.is_available()),
+        "einsum": _einsum(),
+        "memory_format": _memory_format(tensors),
+        "device": "+".join(sorted({_device(t.device) for t in tensors})) or "cpu",
+    }
+    settings |= {f"env.{name}": os.environ[name] for name in _KERNEL_VARIABLES if os.environ.get(name)}
+    if any(t.device.type == "cuda" for t in tensors):
+        settings |= _cuda()
+    return settings
+
+
+def _interop() -> str:
+    """Return the number of inter-op threads. The default depends on the number of cores, and affects no result."""
+    threads = torch.get_num_interop_threads()
+    return "cores" if threads in {os.cpu_count(), len(os.sched_getaffinity(0))} else str(threads)
+
+
+def _mkldnn_precision() -> str:
+    mkldnn = torch.backends.mkldnn
+    parts = [mkldnn] + [part for name in ("matmul", "conv", "rnn") if (part := getattr(mkldnn, name, None)) is not None]
+    precisions = [str(getattr(part, "fp32_precision", "none")) for part in parts]
+    return ",".join(precisions) if set(precisions) != {"none"} else "none"
+
+
+def _flushes_denormals() -> bool:
+    """Return whether the CPU flushes denormal numbers to zero, as after ``torch.set_flush_denormal(True)``."""
+    return bool((torch.full((8,), 1e-310, dtype=torch.float64, device="cpu") * 1.0 == 0.0).all())
+
+
+def _einsum() -> str:
+    # The opt_einsum package changes the order of contractions.
+    einsum = torch.backends.opt_einsum
+    return str(einsum.strategy) if einsum.is_available() and einsum.enabled else "left to right"
+
+
+def _memory_format(tensors: list[torch.Tensor]) -> str:
+    strided = [(number, t.stride()) for number, t in enumerate(tensors) if not t.is_contiguous()]
+    if not strided:
+        return "contiguous"
+    return f"{len(strided)} of {len(tensors)} not contiguous ({hashlib.sha256(repr(strided).encode()).hexdigest()[:8]})"
+
+
+def _device(device: torch.device) -> str:
+    if device.type == "cuda":
+        return torch.cuda.get_device_name(device)
+    return device.type
+
+
+def _cuda() -> dict[str, str]:
+    """Return the settings that affect results on a GPU."""
+    cudnn, matmul = torch.backends.cudnn, torch.backends.cuda.matmul
+    sdp = torch.backends.cuda
+    kernels = {
+        "flash": sdp.flash_sdp_enabled(),
+        "efficient": sdp.mem_efficient_sdp_enabled(),
+        "math": sdp.math_sdp_enabled(),
+    }
+    return {
+        "cuda": str(torch.version.cuda),
+        "cudnn": f"{cudnn.version()} {'on' if cudnn.enabled else 'off'}",
+        "cudnn_benchmark": str(cudnn.benchmark),
+        "cudnn_deterministic": str(cudnn.deterministic),
+        "tf32": f"matmul {matmul.allow_tf32}, cudnn {cudnn.allow_tf32}",
+        "reduced_precision": f"fp16 {matmul.allow_fp16_reduced_precision_reduction}, "
+        f"bf16 {matmul.allow_bf16_reduced_precision_reduction}",
+        "attention": "+".join(name for name, on in kernels.items() if on),
+    }

@@ -1,0 +1,695 @@
+"""The step loop of a ring worker: everything that the training thread does in a step, in order.
+
+The script drives the loop through two nested iterators::
+
+    for step in ring.steps(dataset):  # StepLoop.steps
+        for batch in step:  # StepLoop.micro_batches
+            step.backward(loss_of(batch))
+        optimizer.step()
+
+The ring thread decides what this worker does next, and passes that decision as a *task*. A step goes as follows:
+
+1. Get the next task. If the task is to restore a saved state or to load a peer's, do that first (``_next_task``).
+2. For each of this worker's slots, yield a micro-batch, on which the script runs forward and backward (``_run_slot``).
+3. Pack the slot's gradients into a flat buffer, and hand it over to the ring thread (``_submit_slot``).
+4. Wait for the all-reduce (``_next_task`` again). If a peer fails meanwhile, its slots arrive as further tasks.
+5. Write the mean gradient to ``.grad`` (``_apply_result``), which ends the inner loop.
+6. The script steps its optimizer, and can evaluate or save. Then it requests the next step.
+
+Optional features attach at these points:
+
+* Script checks, fault injection and event reports are ``StepHook`` objects.
+* Checkpoints and snapshots attach to ``Replica.begin_step``, ``before_micro_batches``, ``apply`` and ``finish``.
+* Redundant computation is a kind of task (``_compute_redundant_slot``).
+* Evaluation runs between steps, and uses ``position`` and ``report_busy``.
+
+``index`` always means the ring's step number. With gradient accumulation, one ``Step`` spans several of them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import signal
+import sys
+import time
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any, Literal, assert_never
+
+import torch
+
+from reknit.events import WorkerFinished
+from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.runtime.large_buffers import Buffer
+from reknit.worker.collective import flat_layout
+from reknit.worker.collective.means import Sums, ordered_means
+from reknit.worker.collective.redundant_computation import gradient_digest
+from reknit.worker.collective.step_agreement import SlotNote
+from reknit.worker.collective.transport import TransportChoice
+from reknit.worker.data import content_digest
+from reknit.worker.data.batches import Batches
+from reknit.worker.process import script_misuse, sigterm
+from reknit.worker.process.failure import Interrupted, Left
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring import events as ev
+from reknit.worker.ring.driver import RingDriver
+from reknit.worker.ring.heartbeat import HeartbeatMeter
+from reknit.worker.ring.step_timeline import Timeline
+from reknit.worker.ring.tasks import (
+    Apply,
+    Audit,
+    Begin,
+    Compute,
+    Copy,
+    Done,
+    Leave,
+    Load,
+    Rejoin,
+    Restore,
+    Result,
+    StateCopy,
+    Verify,
+)
+from reknit.worker.state.optimizer_metadata import added_already
+
+from .accumulation import SQUARED_NORM, Accumulation, squared_norm
+from .flat_buffer import FlatLayout, read_summary
+from .hooks import StepHook
+from .job_client import JobClient
+from .overlap import BackwardOverlap
+from .replica import Replica
+from .script_checks import ExceptionTracer
+from .step_api import SlotReport, Step
+
+_WAKE_BYTES = 8 << 20
+"""A larger slot is reduced while the weights are digested. With a smaller one, the threads only contend for the GIL."""
+_LEAVE_TIMEOUT = 5.0
+"""Seconds that a worker which leaves early waits to be released, and again for its pending data to be sent."""
+_FINAL_CHECKPOINT_TIMEOUT = 60.0
+
+Stage = Literal["", "before", "after", "end"]
+"""Whether the script is before or after a step's micro-batch loop, or at the end of the run. It is empty at first."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RunPosition:
+    """A point between two micro-batch loops. It is equal on all workers that reach the same point of the script."""
+
+    stage: Stage
+    step: int  # The number of committed steps.
+    chain: int  # The rolling hash of their results.
+
+
+class StepLoop:
+    """Runs the steps of one training run on the training thread.
+
+    Attributes:
+        current: The step that the script received last, or None before the first and after the last step.
+        index: The step that this worker is computing.
+        slot: The slot that the script is computing, or -1 between micro-batches.
+        samples: The sample IDs of the current micro-batch, for failure reports.
+        left_early: Whether the script has left the loop through ``break`` or an exception.
+        ended: Whether this worker's part in the run is over, so that nothing remains to agree on.
+    """
+
+    def __init__(
+        self,
+        *,
+        driver: RingDriver,
+        job: JobClient,
+        replica: Replica,
+        batches: Batches,
+        flat: FlatLayout,
+        transport: TransportChoice,
+        overlap: BackwardOverlap,
+        accumulation: Accumulation,
+        meter: HeartbeatMeter,
+        timeline: Timeline,
+        hooks: Sequence[StepHook],
+    ) -> None:
+        self.driver = driver
+        self.job = job
+        self.replica = replica
+        self.batches = batches
+        self.overlap = overlap
+        self.timeline = timeline
+        self.hooks = hooks
+        self._flat = flat
+        self._transport = transport
+        self._accumulation = accumulation
+        self._meter = meter
+
+        self.current: Step | None = None
+        self.stage: Stage = ""
+        self.index = self.slot = -1
+        self.samples: tuple[int, ...] = ()
+        self.left_early = self.ended = False
+        self._has_applied = False
+        self._micro_batch = batches.course.micro_batch
+        self._shape = flat.shape
+        self._batch_digest: int | None = None  # None unless the current slot is compared with another worker's.
+        self._received: StateCopy | None = None  # A peer's state that arrived before the script began the step.
+
+    # The outer loop.
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps of the run. See :meth:`Ring.steps`."""
+        untracked = self.replica.script_state.untracked
+        untracked.start()
+        first = self._next_task(None)
+        assert isinstance(first, Begin), f"a run begins with {first}"
+        self.index = first.step
+        self.driver.send(ev.LoopEntered(first.step))
+        untracked.resumed(first.step)
+
+        while self.index < self.driver.state.total:
+            sigterm.keep()
+            self.replica.begin_step(self.index)
+            # A joining worker can start after some rounds of an accumulated step.
+            first_round = self.index - self._accumulation.rounds_done
+            self.batches.begin(first_round)
+            for hook in self.hooks:
+                hook.before_step(self.index)
+
+            step = self.current = Step(self, first_round)
+            self.stage = "before"
+            try:
+                with added_already(() if self._received is None else self.replica.tracked.others.values()):
+                    yield step  # The script runs `micro_batches`, and then steps its optimizer.
+            except GeneratorExit:  # Whether this was a `break` or an exception is only known later.
+                self.left_early = True
+                raise
+
+            step.check_finished()
+            for hook in self.hooks:
+                hook.after_step(step.index)
+            self.index = step.index + 1
+
+        untracked.check()
+        self.current = None
+        self._finish_after_last_step()
+
+    # The inner loop.
+
+    def micro_batches(self, step: Step) -> Generator[Any]:
+        """Yield this worker's micro-batches until the step's gradient is in place."""
+        if step is not self.current:
+            raise UsageError(
+                f"step {step.index} is over, and with it its micro-batches", hint="go through them inside the step"
+            )
+        if step.complete:
+            yield from self._further_pass(step)
+            return
+
+        self._before_micro_batches(step)
+        while not step.complete:
+            match self._next_task(step):
+                case Compute(index, slot, orphan):
+                    yield from self._compute_slot(step, index, slot, orphan=orphan)
+                case Audit(index, slot):
+                    yield from self._compute_redundant_slot(step, index, slot)
+                case Apply(index, result):
+                    self._apply_result(step, index, result)
+                case Begin(index):  # A peer's state was loaded.
+                    if index != step.index:
+                        self.driver.send(ev.LoopEntered(index))  # The script has skipped the steps in between.
+                    step.index = index
+                case Done():
+                    raise self._finish_with_peers()
+                case never:
+                    assert_never(never)
+
+    def _before_micro_batches(self, step: Step) -> None:
+        if self._accumulation.rounds_done:
+            step.index = self.replica.position
+        for hook in self.hooks:
+            hook.before_micro_batches(step.index)
+        if self._received is not None and self._received.step == step.index:
+            # The peer copied its state at this point of its script, so this script has just applied its changes twice.
+            self.replica.reload(self._received)
+        self._received = None
+        self.replica.before_micro_batches(step.index)
+        self.timeline.mark("step.script")
+
+    def _next_task(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
+        """Wait for the next task that concerns the script, and handle those that only concern the state."""
+        while True:
+            match self.driver.next_task():
+                case Restore():
+                    self.replica.restore()
+                case Load(copy):
+                    self.replica.load(copy)
+                    if step is None:
+                        self._received = copy
+                    else:
+                        self.replica.begin_step(copy.step)
+                    return Begin(copy.step)
+                case Copy(index):
+                    self.replica.copy_for_joining_workers(index)
+                case Verify(index):
+                    self.replica.report_digests(index)
+                case Rejoin(last_step, has_state):  # This worker was evicted.
+                    if has_state:
+                        self.replica.start_catching_up()
+                    self.job.register(last_step)
+                case Leave(reason):
+                    self.ended = True
+                    raise Left(reason)
+                case Compute() | Audit() | Apply() | Begin() | Done() as task:
+                    return task
+                case never:
+                    assert_never(never)
+
+    def _compute_slot(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
+        """Compute and submit one of this worker's slots. An ``orphan`` slot belonged to a worker that failed."""
+        started = time.monotonic()
+        yield from self._run_slot(step, index, slot)
+
+        caught = ""
+        if self._was_skipped(step) and self.job.bus is not None:
+            # The script may have caught an error that only this worker has. A second attempt shows that error.
+            with ExceptionTracer() as tracer:
+                yield from self._run_slot(step, index, slot, compare=True)
+            if self._was_skipped(step):
+                caught = tracer.error
+            else:
+                script_misuse.tell(
+                    "caught", "the script has caught an error in a micro-batch, which was computed once more"
+                )
+
+        self._submit_slot(step, index, slot, caught)
+        seconds = time.monotonic() - started
+        self._meter.record_slot(seconds)
+        if orphan:
+            trace = self.driver.state.trace
+            self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
+
+    def _run_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Generator[Any]:
+        """Yield a slot's micro-batch to the script, which runs the forward and backward passes."""
+        batch = self._begin_slot(step, index, slot, compare=compare)
+        self._follow_layout(index)
+        self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch)
+        self.timeline.fetched(slot)
+        for hook in self.hooks:
+            hook.before_slot(index)
+        try:
+            if self.batches.size:  # The collate function can drop all samples.
+                yield batch
+        except GeneratorExit:  # The script gets this slot again if it iterates over the step again.
+            self.overlap.cancel()
+            self.driver.send(ev.SlotAbandoned(slot))
+            raise
+        for hook in self.hooks:
+            hook.after_slot()
+        self.timeline.computed()
+
+    def _submit_slot(self, step: Step, index: int, slot: int, caught: str) -> None:
+        """Hand a slot's gradients and metrics over to the ring thread. ``caught`` is the error that emptied it."""
+        driver = self.driver
+        report = self._end_slot(step, index)
+        buffer, copied = self.overlap.end(scaled=report.scale != self._micro_batch)
+        if buffer is None:
+            buffer = driver.pool.take(driver.state.slot_shape)
+        self._pack(buffer, slot, report, copied)
+        if caught or (self._batch_digest is not None and driver.is_audited(index, slot)):
+            self._submit_digests(index, slot, buffer, caught)
+
+        metrics = report.metrics
+        if self._accumulation.measures_noise and read_summary(self._flat.shape, buffer).weight:
+            norm = squared_norm(self._flat.gradients(buffer)) * (self._micro_batch / report.weight) ** 2
+            metrics = {**metrics, SQUARED_NORM: (norm, 1.0)}
+        nonfinite_samples = () if _is_finite(report.loss) else self.samples
+        ends_epoch = index + 1 >= driver.state.total or self.batches.ends_epoch(index)
+        more_rounds = not ends_epoch and self._accumulation.continues_after(index)
+        fields = metrics, nonfinite_samples, self.batches.note(index, slot), more_rounds
+        note = SlotNote(slot, *fields) if any(fields) else None
+
+        driver.send(ev.SlotComputed(index, slot, buffer, note, urgent=buffer.nbytes > _WAKE_BYTES))
+        self.overlap.submitted()
+        self.slot, self.samples = -1, ()
+
+    def _apply_result(self, step: Step, index: int, result: Result) -> None:
+        """Write the result of the all-reduce to ``.grad``, and complete the step unless another round follows."""
+        committed, settled, accumulation = result.of, result.of.settled, self._accumulation
+        self.timeline.result(index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker)
+        self.batches.applied(index, settled.lanes)
+        samples = self.batches.count(index)
+        for hook in self.hooks:
+            hook.before_apply(index, result)
+
+        accumulation.gradients.is_last_round = not settled.goes_on
+        summary = self.replica.apply(index, result, accumulation.gradients if accumulation.schedule else None)
+        accumulation.add(settled, samples)
+        self.batches.settle(index)
+        self._meter.record_step(samples, summary.loss)
+        self._has_applied = True
+        for hook in self.hooks:
+            hook.after_apply(committed, summary)
+
+        if settled.goes_on:
+            step.index = self.index = index + 1
+            self.replica.begin_step(self.index)
+            self.replica.before_micro_batches(self.index)
+            return
+
+        total = accumulation.end()
+        step.set_result(summary, total.metrics, total.nonfinite)
+        step.rounds, step.batch, step.noise = total.rounds, total.samples, total.noise
+        step.generation = committed.generation
+        step.complete = True
+        self.stage = "after"
+        for hook in self.hooks:
+            hook.after_micro_batches(step, summary)
+        self.driver.enter("user")
+
+    # The parts that all kinds of slots share.
+
+    def _begin_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Any:
+        """Reset the gradients and module buffers, seed the random generators, and return the slot's micro-batch."""
+        self._flat.begin_slot()
+        self.index, self.slot, self.samples = index, slot, self.batches.samples(index, slot)
+        long_seek = self.batches.far(index, slot)
+        if long_seek:  # A worker in this phase is not considered hung.
+            self.driver.enter("learn")
+        batch = self.batches.fetch(index, slot)
+        if long_seek:
+            self.driver.enter("compute")
+        self.samples = self.batches.samples(index, slot)  # The samples of a stream are known only now.
+        # The script can modify the batch, so a slot that is selected for comparison later must be computed again.
+        compare = compare or self.driver.is_audited(index, slot)
+        self._batch_digest = content_digest.digest(batch) if compare else None
+        step.begin_slot(self.batches.size, self.batches.doubt)
+        return batch
+
+    def _was_skipped(self, step: Step) -> bool:
+        """Return whether the current micro-batch produced no gradient. A partial gradient is discarded."""
+        if not self.batches.size or not step.slot_skipped:
+            return False
+        if step.backward_failed:
+            self._flat.drop_gradients()
+        return all(parameter.grad is None for parameter in self._flat.parameters)
+
+    def _end_slot(self, step: Step, index: int) -> SlotReport:
+        report = step.end_slot()
+        self._flat.check_unchanged()
+        self._flat.update_layout()
+        self._follow_layout(index)
+        return report
+
+    def _follow_layout(self, index: int) -> None:
+        """Propagate a change of the flat layout, for example after the script has unfrozen a layer."""
+        if self._flat.shape is self._shape:
+            return
+        self._shape = self._flat.shape
+        self.overlap.layout_changed()
+        driver, previous = self.driver, self.driver.state.slot_shape
+        if self._shape.schema == previous.schema:
+            return
+        shape = self._transport.buffer_shape(self._shape)
+        with driver.lock:
+            has_submitted = bool(driver.state.computed) and index == driver.state.step
+            driver.send(ev.SlotShapeChanged(shape))
+        if has_submitted:
+            difference = flat_layout.schema_difference(shape.schema, previous.schema)
+            raise UnsupportedInRingMode(
+                f"the micro-batches of step {index} differ: {difference}",
+                hint="what is frozen or trained, and the size of buffers that are saved, must be alike in all "
+                "micro-batches of a step",
+            )
+
+    def _pack(self, buffer: Buffer, slot: int, report: SlotReport, copied: Sequence[bool] = ()) -> None:
+        self._flat.collect(
+            buffer,
+            slot=slot,
+            weight=len(self.samples) / self._micro_batch,
+            scale=report.scale / self._micro_batch,
+            loss=report.loss,
+            counts=report.weight,
+            copied=copied,
+        )
+
+    # Redundant computation.
+
+    def _compute_redundant_slot(self, step: Step, index: int, slot: int) -> Generator[Any]:
+        """Compute a slot only to compare its digests with those of the worker that owns it."""
+        batch = self._begin_slot(step, index, slot)
+        self.timeline.fetched(slot)
+        if self.batches.size:
+            yield batch
+        self.timeline.computed()
+        report = self._end_slot(step, index)
+        buffer = self.driver.pool.take(self.driver.state.slot_shape)
+        self._pack(buffer, slot, report)
+        if self._batch_digest is not None:
+            self._submit_digests(index, slot, buffer)
+        self.driver.pool.give(buffer)
+        self.slot, self.samples = -1, ()
+
+    def _submit_digests(self, index: int, slot: int, buffer: Buffer, caught: str = "") -> None:
+        """Report the digests of a slot. A caught error that is not known to be common makes the peers compute it."""
+        gradient = gradient_digest(self._flat.shape, buffer)
+        self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
+
+    # Further passes over a complete step.
+
+    def _further_pass(self, step: Step) -> Generator[Any]:
+        """Yield all micro-batches of a complete step again, and replace its gradients, loss and metrics.
+
+        Only the script knows how many passes follow, and no worker can join in the middle of a step. Each worker
+        therefore computes all slots itself and sums them in slot order, which is bitwise identical on all workers. A
+        pass without any loss or gradient leaves the step's gradient in place.
+        """
+        if step.rounds > 1:
+            raise UsageError(
+                f"step {step.index} took {step.rounds} rounds, and its micro-batches were asked for again",
+                hint="a step that is gone through several times (L-BFGS, SAM) takes one round: no accumulate",
+            )
+        index, flat, used = step.index, self._flat, self.batches.course.used(step.index)
+        self.replica.tracked.settings.before_micro_batches()
+        step.broken = False
+        previous = [(parameter, parameter.grad) for parameter in flat.parameters]
+        flat.commit_buffers()
+        total: Buffer | None = None
+        metrics: list[Sums] = []
+        nonfinite: list[tuple[int, tuple[int, ...]]] = []
+        contributed = False
+        try:
+            for slot in range(used):
+                self.driver.enter("evaluate")
+                batch = self._begin_slot(step, index, slot)
+                if self.batches.size:
+                    yield batch
+                report = self._end_slot(step, index)
+                buffer = self.driver.state.slot_shape.empty()
+                self._pack(buffer, slot, report)
+                chunks = flat.shape.chunks()
+                contributed = contributed or read_summary(flat.shape, buffer).weight > 0
+                metrics.append(report.metrics)
+                if not (_is_finite(report.loss) and flat_layout.is_finite(buffer, chunks)):
+                    nonfinite.append((slot, self.samples))
+                total = buffer if total is None else _add_slot(total, buffer, chunks)
+        except GeneratorExit:
+            step.broken = contributed or any(parameter.grad is not None for parameter in flat.parameters)
+            flat.set_gradients(previous)
+            raise
+        finally:
+            self.slot = -1
+
+        assert total is not None
+        kept = None if contributed else [(p, None if grad is None else grad.clone()) for p, grad in previous]
+        summary = flat.apply(total, samples=self.batches.count(index), micro_batch=self._micro_batch, used=used)
+        if kept is None:
+            step.set_result(summary, ordered_means(metrics), tuple(nonfinite))
+        else:
+            flat.set_gradients(kept)
+            step.set_result(None, ordered_means(metrics), step.nonfinite)
+        self.samples = ()
+        self.driver.enter("user")
+        self.replica.tracked.settings.after_micro_batches()
+        step.passes += 1
+        self.batches.settle(index, step.passes)
+
+    # The end of the run. All workers that finish it have the state after the last committed step.
+
+    def _finish_after_last_step(self) -> None:
+        """Serve joining workers until all workers have the last result. Raise ``Interrupted`` after a stop request."""
+        driver = self.driver
+        self._begin_finishing()
+        while not isinstance(task := self._next_task(None), Done):
+            # This worker was evicted and has rejoined in the meantime, so it has loaded the final state.
+            assert isinstance(task, Begin), f"{task} after the last step"
+            self.replica.begin_step(task.step)
+        self._finish()
+        ended_by_itself = driver.state.ended_by or driver.state.data_exhausted
+        if driver.state.total < self.batches.course.steps and (self.driver.state.stopping or not ended_by_itself):
+            _interrupt_script()
+
+    def leave_loop(self, leave_reason: str) -> None:
+        """After a ``break``, agree with the peers whether the run ends here or continues without this worker.
+
+        Args:
+            leave_reason: Why this worker was asked to leave before the ``break``, or empty if it was not.
+        """
+        driver = self.driver
+        if self.ended:
+            return
+        if self.job.bus is None or self.current is None:
+            if self.current is None:
+                self.job.request_leave("its script has begun no step")
+            self.job.flush(_LEAVE_TIMEOUT)
+            self.ended = True
+            return
+
+        if leave_reason:
+            self.job.request_leave(leave_reason)
+        if self.slot >= 0:
+            driver.partial_slot.invalidate("the script has left the loop in the middle of a micro-batch")
+            self._flat.restore_buffers()
+            self.slot, self.samples = -1, ()
+        self.index = self.current.index + self.current.complete
+        driver.send(ev.LoopLeft())
+        self._begin_finishing()
+        try:
+            # A step with these empty slots is never committed. It only tells the peers that this script has left.
+            while isinstance(task := self._next_task(None), Compute):
+                buffer = driver.pool.take(driver.state.slot_shape)
+                buffer[:] = 0
+                driver.send(ev.SlotComputed(task.step, task.slot, buffer))
+        except Left:
+            return
+        if isinstance(task, Done):
+            self._finish()
+            return
+
+        # The peers have already committed further steps.
+        if not driver.state.leave_reason:
+            reason = f"the script left its loop after step {self.index - 1} here, and goes on elsewhere"
+            print_notice(reason)
+            self.job.request_leave(reason)
+        self.job.wait_until_released(_LEAVE_TIMEOUT)
+        self.job.flush(_LEAVE_TIMEOUT)
+        self.ended = True
+
+    def _finish_with_peers(self) -> Left | Interrupted:
+        """Finish a run that the peers' scripts ended before the current step, and return the exception to raise."""
+        workers, total = self.driver.state.ended_by, self.driver.state.total
+        self._finish()
+        if self.driver.state.stopping:
+            return Interrupted("the run was stopped")
+        reason = (
+            f"the run ended after step {total - 1}, where the script left its loop on {', '.join(sorted(workers))}; "
+            "here it did not, so what it does after the loop is done there"
+        )
+        print_notice(reason)
+        return Left(reason)
+
+    def _begin_finishing(self) -> None:
+        self.replica.begin_step(self.index)
+        self.replica.before_micro_batches(self.index)
+        self.driver.enter("finish")
+
+    def _finish(self) -> None:
+        """Save the final checkpoint, and publish ``worker.finished``."""
+        driver = self.driver
+        self.replica.finish(_FINAL_CHECKPOINT_TIMEOUT)
+        self.ended, self.stage = True, "end"
+        driver.sink.post(
+            WorkerFinished(
+                worker=driver.worker,
+                incarnation=driver.state.incarnation,
+                generation=driver.state.generation,
+                step=driver.state.total,
+                state_hash=f"{self.replica.final_digest():016x}",
+            )
+        )
+
+    def close(self) -> None:
+        """Stop all threads, close all sockets and remove all hooks."""
+        self.job.close()
+        self.batches.close()
+        for hook in self.hooks:
+            hook.close()
+        self._accumulation.close()
+        self.timeline.close()
+        self.overlap.close()
+        self.replica.close()
+
+    # Work between micro-batch loops: clipping, evaluation and a Trainer's checkpoints.
+
+    def parameters_with_gradients(self, parameters: Sequence[torch.nn.Parameter] | None) -> list[torch.nn.Parameter]:
+        """Return those of the given parameters, or of all trained ones, that have a gradient from this step."""
+        if not self._has_applied or (self.current is not None and not self.current.complete):
+            raise UsageError(
+                "the gradient of the step is not in place yet",
+                hint="clip after the loop over the micro-batches, before optimizer.step()",
+            )
+        return [p for p in (self._flat.parameters if parameters is None else parameters) if p.grad is not None]
+
+    def position(self) -> RunPosition:
+        """Return the script's position, or raise a ``UsageError`` if it is at a point that not all workers reach."""
+        if self.slot >= 0:
+            raise UsageError(
+                f"ring.evaluate was called inside the loop over the micro-batches of step {self.index}",
+                hint="workers have different numbers of micro-batches: call it between two steps, or after the last",
+            )
+        if not self.stage:
+            raise UsageError(
+                "ring.evaluate was called before the first step",
+                hint="call it in the loop over the steps, or after it: before it a joiner has other weights",
+            )
+        committed = self.driver.state.total if self.stage == "end" else self.replica.position
+        return RunPosition(self.stage, committed, self.replica.chain)
+
+    def report_busy(self, samples: tuple[int, ...] = ()) -> None:
+        """Make heartbeats and failure reports show that this worker has started to work on these samples."""
+        self.raise_if_ended()
+        self.samples = samples
+        self.driver.enter("evaluate")
+
+    def report_waiting(self) -> None:
+        """Make heartbeats show that this worker waits for a peer, so that a hung peer is detected."""
+        self.raise_if_ended()
+        self.driver.enter("reduce")
+
+    def report_back_in_script(self) -> None:
+        """Undo :meth:`report_busy`."""
+        self.samples = ()
+        self.driver.enter("finish" if self.stage == "end" else "user")
+
+    def raise_if_ended(self) -> None:
+        """Raise the error that stopped the ring thread, or ``Left`` if this worker has left the run."""
+        with self.driver.lock:
+            error, left = self.driver.state.error, self.driver.state.exit_reason
+        if error is not None:
+            raise error
+        if left:
+            self.ended = True
+            raise Left(left)
+
+
+def _is_finite(loss: float | None) -> bool:
+    return loss is None or math.isfinite(loss)
+
+
+def _add_slot(total: Buffer, buffer: Buffer, chunks: Sequence[flat_layout.Chunk]) -> Buffer:
+    """Add a slot's flat buffer to ``total`` in place, in the same way as the all-reduce does."""
+    if len(total) != len(buffer):
+        raise UnsupportedInRingMode(
+            "the micro-batches of a further pass train different parameters",
+            hint="freeze and unfreeze between two passes, not inside one",
+        )
+    for chunk in chunks:
+        part = total[chunk.start : chunk.end]
+        flat_layout.add_in_order(part, [buffer], chunk, part)
+    return total
+
+
+def _interrupt_script() -> None:
+    """Act like Ctrl-C in a single process: call the script's SIGINT handler, or raise ``Interrupted``."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler):
+        raise Interrupted("the run was stopped")
+    try:
+        handler(signal.SIGINT, sys._getframe())  # noqa: SLF001 - A signal handler receives a frame.
+    except KeyboardInterrupt as error:
+        raise Interrupted("the run was stopped") from error
