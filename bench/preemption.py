@@ -17,7 +17,7 @@ from pathlib import Path
 from harness import machine
 
 LIMIT = 0.1
-TEST = "tests/e2e/infra/test_slurm.py::test_a_job_of_higher_priority_takes_a_node_and_gives_it_back"
+TEST = "tests/e2e/infra/test_slurm.py::test_preempted_node_leaves_gracefully_and_rejoins"
 
 
 def main() -> int:

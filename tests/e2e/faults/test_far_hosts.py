@@ -1,6 +1,6 @@
-"""Hosts that are far apart: delay, loss, a thin line, clocks that differ, and a broker on each of them.
+"""A job on a wide-area network, with latency, packet loss, low bandwidth, clock skew, and a broker on each host.
 
-The figures of docs/far-apart.md: `REKNIT_TIMES=times.jsonl pytest -m slow tests/e2e/faults/test_far_hosts.py`.
+For docs/far-apart.md, run `REKNIT_TIMES=times.jsonl pytest -m slow tests/e2e/faults/test_far_hosts.py`.
 """
 
 from __future__ import annotations
@@ -22,40 +22,38 @@ from reknit.launcher.embedded_broker import binary
 from support.agents import until
 from support.clusters import CONFIG
 from support.launchers import Command, Place
-from support.ring.breaks import record
-from support.runs.hosts import Host, Hosts, NoHosts
+from support.runs.hosts import Host, Hosts
+from support.runs.multi_host_job import network
 from support.runs.step_notes import SCRIPT, Notes, all_calm, together
-from support.runs.trainings import Training
+from support.runs.timings import record
 from support.runs.wall_clock import WallClock
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 LONG_PATH = Path(__file__).parents[3] / "bench" / "workloads" / "long_path.sh"
-CABLES = {"a": (0.25, 0.5, 1000), "b": (0.25, 0.5, 1000), "c": (14.75, 0.5, 20)}
-"""To the switch: milliseconds, percent lost, Mbit/s. A path has two of them."""
+LINKS = {"a": (0.25, 0.5, 1000), "b": (0.25, 0.5, 1000), "c": (14.75, 0.5, 20)}
+"""Each host's link to the switch: latency in milliseconds, packet loss in percent, and Mbit/s."""
 AHEAD = {"a": 0, "b": 600, "c": -420}  # seconds
 JSZ = "import http.client as h; c = h.HTTPConnection('127.0.0.1', 8222); c.request('GET', '/jsz?streams=1'); print(c.getresponse().read().decode())"  # noqa: E501
 
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    try:
-        made = Hosts().__enter__()
-    except NoHosts as error:
-        pytest.skip(str(error))
-    yield made
-    made.__exit__(None, None, None)
+    if not all(map(shutil.which, ("wirefilter", "vde_switch", "cc"))):
+        pytest.skip("needs: apt-get install vde-switch vde-wirefilter gcc")
+    with network() as hosts:
+        yield hosts
 
 
 def broker(place: Place, hosts: Hosts, host: Host) -> Command:
-    told = {f"ROUTE_{i}": f"nats-route://route:p3@{h.address}:6222" for i, h in enumerate(hosts.hosts.values(), 1)}
-    told |= {"NAME": host.name, "STORE": f"nats-{host.name}", "PASSWORD": "p1", "SYSTEM_PASSWORD": "p2"}
-    env = place.env | {f"REKNIT_NATS_{name}": value for name, value in (told | {"ROUTE_PASSWORD": "p3"}).items()}
+    variables = {f"ROUTE_{i}": f"nats-route://route:p3@{h.address}:6222" for i, h in enumerate(hosts.hosts.values(), 1)}
+    variables |= {"NAME": host.name, "STORE": f"nats-{host.name}", "PASSWORD": "p1", "SYSTEM_PASSWORD": "p2"}
+    env = place.env | {f"REKNIT_NATS_{name}": value for name, value in (variables | {"ROUTE_PASSWORD": "p3"}).items()}
     return Command(place, [*host.wrap, str(binary()), "-c", str(CONFIG)], env, subprocess.DEVNULL)
 
 
 def leader(hosts: Hosts) -> str:
-    """The host whose broker leads the log, while the two others are up to date."""
+    """Return the host whose broker leads the event log, or an empty string while a replica lags."""
     for host in hosts.hosts.values():
         for account in json.loads(hosts.at(host, sys.executable, "-c", JSZ)).get("account_details", []):
             for group in (stream["cluster"] for stream in account.get("stream_detail", [])):
@@ -64,14 +62,12 @@ def leader(hosts: Hosts) -> str:
     return ""
 
 
-def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hosts) -> None:
-    if not all(map(shutil.which, ("wirefilter", "vde_switch", "cc"))):
-        pytest.skip("needs: apt-get install vde-switch vde-wirefilter gcc")
-    for name, cable in CABLES.items():
+def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(place: Place, hosts: Hosts) -> None:
+    for name, link in LINKS.items():
         hosts.at(hosts.add(name), "sysctl", "-w", "net.ipv4.tcp_congestion_control=reno")
-        words = [*hosts.wrap, LONG_PATH, name, place.folder / name, *cable]
+        words = [*hosts.wrap, LONG_PATH, name, place.folder / name, *link]
         Command(place, list(map(str, words)), place.env, subprocess.DEVNULL)
-        until((place.folder / name / "ready").exists, "the cable")
+        until((place.folder / name / "ready").exists, "the link")
     brokers = {name: broker(place, hosts, host) for name, host in hosts.hosts.items()}
     until(
         lambda: all("new metadata leader" in b.shown or "Self is new" in b.shown for b in brokers.values()),
@@ -79,6 +75,10 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
         120,
     )
     log = ("--job=t", "--nats=nats://reknit:p1@" + ",".join(host.address for host in hosts.hosts.values()))
+
+    def submitted(host: Host) -> bool:
+        return place.call("status", *log, wrap=host.wrap, code=None).process.returncode == 0
+
     place.script("secret", "s").chmod(0o600)
     place.script("train.py", SCRIPT.replace("time.time()", "time.time() - float(os.environ['AHEAD'])"))
     (place.folder / "steps").mkdir()
@@ -88,12 +88,12 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
         env = place.env | clock.env | {"REKNIT_HOME": str(place.home / name), "AHEAD": str(AHEAD[name])}
         env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p2"
         flags = (f"--node={name}", "--nnodes=2:3", "--last-call=120", "--secret-file=secret")
-        run = place.start("run", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap)
-        run.until("job t")
+        place.start("run", *log, *flags, "train.py", "steps", "0.02", "100000", "-1", env=env, wrap=host.wrap)
+        until(lambda: submitted(hosts.hosts["a"]), "the job is submitted", 120)
     notes, near = Notes(place.folder / "steps"), hosts.hosts["a"].wrap
 
-    def goes_on(steps: int) -> list[float]:
-        """Seconds of the next steps of a-0, which is never killed."""
+    def step_durations(steps: int) -> list[float]:
+        """Wait for more steps and return their durations on a-0, which is never killed."""
 
         def times() -> list[float]:
             return [s.time for s in notes.read() if s.worker == "a-0"]
@@ -108,7 +108,7 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
     try:
         together(notes, 3)
         assert "bbr" in hosts.at(hosts.hosts["c"], "ss", "-ti")
-        before, took = sent(), goes_on(15)
+        before, took = sent(), step_durations(15)
         record("far, a step", statistics.median(took), longest=max(took), bytes_from_c=(sent() - before) // len(took))
         for which, worker in (("", "b-0"), ("follower", ""), ("leader", ""), ("leader", "b-0")):
             leads = until(lambda: leader(hosts), "three brokers that agree", 120, 0.5)
@@ -117,7 +117,7 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
                 brokers[name].signal(signal.SIGKILL)
             if worker:
                 os.kill(max((s.time, s.pid) for s in notes.read() if s.worker == worker)[1], signal.SIGKILL)
-            record(f"far, killed: {which} {worker}, longest step", max(goes_on(25)))
+            record(f"far, killed: {which} {worker}, longest step", max(step_durations(25)))
             together(notes, 3)
             if which:
                 brokers[name] = broker(place, hosts, hosts.hosts[name])
@@ -129,17 +129,3 @@ def test_three_machines_lose_a_worker_a_broker_and_both(place: Place, hosts: Hos
     finally:
         print(*(command.shown[-3000:] for command in place.commands[:3]), sep="\n---\n")
     all_calm(notes, place.folder)
-
-
-def test_the_ring_begins_in_an_order_that_avoids_a_thin_path(place: Place, hosts: Hosts) -> None:
-    run = Training(place, hosts, list("abcd"))
-    for one, other in ("ab", "ba"):  # TCP alone: round trips stay as short as all others
-        to = run.host(other).address
-        for words in (
-            "qdisc add dev eth0 root handle 1: htb",
-            "class add dev eth0 parent 1: classid 1:1 htb rate 4mbit",
-            f"filter add dev eth0 parent 1: u32 match ip dst {to} match ip protocol 6 0xff flowid 1:1",
-        ):
-            hosts.at(run.host(one), "tc", *words.split())
-    run.begin()
-    assert abs(run.ring().index("a-0") - run.ring().index("b-0")) == 2

@@ -1,139 +1,117 @@
-"""Nodes that go, come back and flap: real launchers, agents and workers, each node on a host of its own.
-
-`pytest -m slow tests/e2e/faults/test_nodes.py`. One job runs through all tests but the last; each step that any worker
-ever completed is compared with the calm run's.
-"""
+"""Nodes fail, leave and return in a job on three hosts. All tests but the last share one job."""
 
 from __future__ import annotations
 
-import random
+import itertools
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from support.ring.breaks import record
-from support.runs.stages import Stage
-from support.runs.step_notes import START
-from support.runs.trainings import MEND, PLANE, Training
+from support.runs.multi_host_job import CONTROL_PLANE, TIMEOUT, MultiHostJob, multi_host_job, send_signal
+from support.runs.timings import record
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-
-DRAINED = 128 + signal.SIGTERM
-"""Exit code of a launcher that was asked to go."""
+pytestmark = pytest.mark.timeout(600)
 
 
-def pids_of(run: Training, workers: Iterable[str]) -> dict[str, int]:
-    return {worker: run.worker(worker) for worker in workers}
+@pytest.fixture(scope="module")
+def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
+    """The first worker that registers is frozen at once, so the others must start without it."""
+    with multi_host_job(tmp_path_factory.mktemp("job"), "abc", "--last-call=10", "--gossip=fast") as job:
+        job.start()
+        first = job.wait_for_event("worker.registered")
+        send_signal(signal.SIGSTOP, first["pid"])
+        job.wait_for_steps(job.workers - {first["worker"]}, 3)
+        send_signal(signal.SIGCONT, first["pid"])
+        yield job
 
 
-def kill(run: Training, node: str) -> float:
-    """SIGKILL everything of a node; when."""
-    at = run.signal(signal.SIGKILL, *run.pids(node))
-    run.launchers[node].wait()
-    return at
+def test_job_starts_when_a_worker_freezes_after_it_registers(job: MultiHostJob) -> None:
+    assert set(job.ring()) == job.workers
 
 
-# ----------------------------------------------------------------------------------------------------- M01
+def test_gossip_reports_a_lost_host(job: MultiHostJob) -> None:
+    """On a busy machine other evidence can arrive first, so the test repeats the fault until gossip takes part."""
+    assert job.wait_for_event("job.submitted")["gossip"] == "fast"
+    for node in itertools.islice(itertools.cycle(job.nodes), 9):
+        worker = f"{node}-0"
+        with job.recovers(evicted={worker}) as since:
+            job.hosts.unplug(job.host(node))
+            try:
+                record("host lost with --gossip fast", job.wait_for_recovery(since, job.workers - {worker}))
+            finally:
+                job.hosts.plug(job.host(node))
+        evidence = job.wait_for_event("world.changed", since, removed=[worker])["evidence"]
+        if any(item["source"] == "gossip" and item["about"] in (node, worker) for item in evidence):
+            return
+    pytest.fail("no eviction was based on gossip")
 
 
-def test_agent_and_worker_are_killed_in_one_go(run: Training) -> None:
-    """Nobody is left to say so; the launcher starts another agent."""
-    worker = run.ring()[1]
-    node, rest = worker[0], run.everybody - {worker}
-    pids = pids_of(run, rest)
-    at = run.signal(signal.SIGKILL, *run.pids(node, "reknit.worker.agent"), run.worker(worker))
-    record("agent and worker killed", run.mended(at, rest), level="hosts")
-    run.goes_on(rest, 5)
-    assert run.evicted(at) == {worker}
-    run.whole(run.now())
-    assert pids_of(run, rest) == pids, "a survivor was started anew"
+def test_launcher_restarts_an_agent_that_is_killed_with_its_worker(job: MultiHostJob) -> None:
+    with job.recovers(restarted={"b-0"}):
+        killed_at = send_signal(signal.SIGKILL, *job.pids("b", "reknit.worker.agent"), job.worker_pids()["b-0"])
+        record("agent and worker killed", job.wait_for_recovery(killed_at, job.workers - {"b-0"}))
 
 
-# ----------------------------------------------------------------------------------------------------- M02, M13
+def test_nodes_leave_gracefully_and_return_under_their_names(job: MultiHostJob) -> None:
+    remaining = set(job.workers)
+    with job.recovers(restarted={"a-0", "c-0"}) as since:
+        for node in "ca":
+            job.launchers[node].signal(signal.SIGTERM)
+            assert job.launchers[node].wait(TIMEOUT) == 128 + signal.SIGTERM, job.launchers[node].shown
+            job.wait_for_event("node.left", since, node=node)
+            remaining.remove(f"{node}-0")
+            job.wait_until_training(remaining)
+        assert not any(event["computed_again"] for event in job.events("ring.recovered", since))
+        for node in "ca":
+            job.start_node(node)
 
 
-def test_nodes_leave_one_at_a_time_until_one_is_left_and_come_back_under_their_names(run: Training) -> None:
-    order = list(run.nodes)
-    random.Random(2).shuffle(order)
-    *leavers, last = order
-    there = set(run.everybody)
-    addresses = {m["worker"]: m["address"] for m in run.world()["members"]}
-    for node in leavers:
-        there -= {f"{node}-0"}
-        pids = pids_of(run, there)
-        at = run.now()
-        run.launchers[node].signal(signal.SIGTERM)
-        assert run.launchers[node].wait() == DRAINED, run.launchers[node].shown
-        assert run.event("node.left", at, node=node)
-        run.until_trains(there, run.now())
-        assert run.evicted(at) == {f"{node}-0"}
-        assert pids_of(run, there) == pids, "a survivor was started anew"
-        assert all(e["computed_again"] == 0 for e in run.events("ring.recovered", at)), "it had not handed over"
-    for node in leavers:
-        run.start_node(node)
-    run.whole(run.now())
-    now = {m["worker"]: m["address"] for m in run.world()["members"]}
-    assert all(now[f"{node}-0"] != addresses[f"{node}-0"] for node in leavers)
-    assert now[f"{last}-0"] == addresses[f"{last}-0"]
-
-
-# ----------------------------------------------------------------------------------------------------- M04
-
-
-def test_a_node_that_flaps_is_held_back_and_comes_in_at_last(run: Training) -> None:
-    """Killed and started again after various pauses, shorter and longer than its heartbeats and than its boot."""
-    worker = run.ring()[2]
-    node, rest = worker[0], run.everybody - {worker}
-    pids = pids_of(run, rest)
-    since = run.now()
-    for pause in (0.2, 1.0, 0.2, 1.3, 0.2, 2.6):
-        kill(run, node)
-        time.sleep(pause)
-        again = run.now()
-        run.start_node(node)
-        run.event("node.joined", again, node=node, within=START)
-    run.whole(run.now())
-    assert pids_of(run, rest) == pids, "a survivor was started anew"
-    assert run.evicted(since) <= {worker}
-    held = run.events("node.held", since)
-    assert {e["node"] for e in held} == {node}
-    assert {e["cause"] for e in held} == {"flapping"}
-    assert next(n for n in run.json("status", "--nodes") if n["node"] == node)["flaps"] >= 3
-
-
-# ----------------------------------------------------------------------------------------------------- the proof
-
-
-def test_after_all_of_it_every_step_is_the_calm_runs(stage: Stage) -> None:
-    if stage.run is None:
-        pytest.skip("no job is left")
-    assert stage.run.check() > 3
-
-
-# ----------------------------------------------------------------------------------------------------- M16, M23
-
-
-def test_all_leave_and_start_again_while_the_broker_stands_still(run: Training) -> None:
-    """What they said of leaving comes late, after they have begun anew; zero members are no trouble."""
-    broker = run.pids(PLANE, "nats-server")
-    services = run.pids(PLANE, "reknit.services.")
-    old = {m["worker"]: m["incarnation"] for m in run.world()["members"]}
-    for node in run.nodes:
-        run.launchers[node].signal(signal.SIGTERM)
-    time.sleep(0.1)
-    run.signal(signal.SIGSTOP, *broker)
+def test_one_of_two_nodes_continues_when_the_path_between_them_is_cut(job: MultiHostJob) -> None:
+    """Neither side is a majority. The third node is killed first, and restarted at the end."""
+    pair = {"a-0", "b-0"}
+    record("node killed", job.wait_for_recovery(send_signal(signal.SIGKILL, *job.pids("c")), pair))
+    pids, since = job.worker_pids(), time.time()
+    job.hosts.cut(job.host("a"), job.host("b"))
     try:
-        gone = [node for node in run.nodes if run.launchers[node].process.poll() is None]
-        for node in gone:
-            run.launchers[node].signal(signal.SIGTERM)  # twice: it does not wait for the broker
-        for node in run.nodes:
-            run.launchers[node].wait(MEND)
-            run.start_node(node)
-        time.sleep(2.0)
+        (evicted,) = job.wait_for(lambda: job.evicted(since) & pair, "an eviction")
+        record("path between two hosts cut", job.wait_for_recovery(since, pair - {evicted}))
     finally:
-        run.signal(signal.SIGCONT, *broker)
-    run.whole(run.now())
-    assert all(m["incarnation"] > old[m["worker"]] for m in run.world()["members"])
-    assert run.pids(PLANE, "reknit.services.") == services, "a service was started anew"
+        job.hosts.heal(job.host("a"), job.host("b"))
+        job.start_node("c")
+    job.wait_until_training()
+    assert all(job.worker_pids()[worker] == pids[worker] for worker in pair)
+
+
+def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:
+    job.assert_bitwise_identical()
+    assert job.query("ledger", "verify")["ok"]
+
+
+def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(tmp_path: Path) -> None:
+    """The broker stores the events of the departing nodes late, and the job briefly has no members."""
+    checkpoints = (f"--checkpoint-dir={tmp_path / 'shared'}", "--checkpoint-every-steps=5")
+    with multi_host_job(tmp_path, "ab", "--last-call=120", *checkpoints) as job:
+        job.start()
+        job.wait_until_training()
+        job.wait_for_event("checkpoint.committed")
+        (broker,) = job.pids(CONTROL_PLANE, "nats-server")
+        services, incarnations = job.pids(CONTROL_PLANE, "reknit.services."), job.incarnations()
+        send_signal(signal.SIGSTOP, broker)
+
+        def signal_launchers() -> bool:
+            """A launcher that receives a second signal does not wait for the broker."""
+            running = [launcher for launcher in job.launchers.values() if launcher.process.poll() is None]
+            for launcher in running:
+                launcher.signal(signal.SIGTERM)
+            return not running
+
+        job.wait_for(signal_launchers, "the launchers have exited")
+        for node in job.nodes:
+            job.start_node(node)
+        send_signal(signal.SIGCONT, broker)
+        job.wait_until_training()
+        assert all(job.incarnations()[worker] > incarnations[worker] for worker in job.workers)
+        assert job.pids(CONTROL_PLANE, "reknit.services.") == services

@@ -1,4 +1,4 @@
-"""The files of infra/kubernetes and the provider, under a real API server with its controllers."""
+"""Runs infra/kubernetes and the Kubernetes provider against a real API server and its controllers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.launchers import Place
 from support.runs.step_notes import SCRIPT, Notes, all_calm, together
 from support.servers.kubernetes import SPACE, Kubernetes, cluster, is_ready
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 INFRA = Path(__file__).parents[3] / "infra"
 JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
@@ -38,7 +38,7 @@ def kube(place: Place) -> Iterator[Kubernetes]:
 
 
 def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> Notes:
-    """What `kubectl apply -k infra` does, with a script that notes its steps."""
+    """Apply the manifests as `kubectl apply -k infra` does, but with a script that logs its steps."""
     documents = list(yaml.safe_load_all(kube.kubectl("kustomize", INFRA)))
     job = job or next(d for d in documents if d["kind"] == "Job")
     args = job["spec"]["template"]["spec"]["containers"][0]["args"]
@@ -47,7 +47,7 @@ def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> N
     return Notes(kube.folder / "steps")
 
 
-def completes(kube: Kubernetes, notes: Notes) -> None:
+def assert_completes(kube: Kubernetes, notes: Notes) -> None:
     (kube.folder / "steps" / "go").touch()
     kube.kubectl("wait", "--for=condition=Complete", "job", "--all", "--timeout=240s")
     all_calm(notes, kube.folder)
@@ -79,39 +79,34 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(kube: Kubernet
     assert (evict(first), evict(second)) == (201, 429)
     together(notes, 2)
     together(notes, 3)
-    assert not kube.api.get(f"{JOBS}/digits").json()["status"].get("failed"), "an eviction is no failure"
+    assert not kube.api.get(f"{JOBS}/digits").json()["status"].get("failed"), "an eviction must not count as a failure"
     log = ("--job=digits", f"--nats=nats://reknit:p1@127.0.0.1:{kube.nats}")
-    assert [(w["planned"], len(w["members"])) for w in place.json("status", "--membership", "--history", *log)][
-        -3:
-    ] == [
-        (True, 3),
-        (True, 2),
-        (True, 3),
-    ]
+    history = place.json("status", "--membership", "--history", *log)
+    assert [(world["planned"], len(world["members"])) for world in history[-3:]] == [(True, 3), (True, 2), (True, 3)]
     kube.kubectl("scale", "statefulset/nats", "--replicas=0")
     until(lambda: not kube.pods("app=nats"), "no broker")
     together(notes, 3)
     assert all(kube.answers(f"http://{second['status']['podIP']}:8081/{path}") for path in ("livez", "readyz"))
     scale("statefulset/nats", 1)
-    completes(kube, notes)
+    assert_completes(kube, notes)
     assert place.json("ledger", "verify", *log)["ok"]
 
 
-def test_the_job_that_kubeflow_makes_of_the_runtime_trains(kube: Kubernetes) -> None:
-    """Without Kubeflow's controllers: what they add to the template is added here."""
-    runtime, wish = yaml.safe_load_all((INFRA / "kubernetes" / "trainjob.yaml").read_text())
+def test_kubeflow_training_runtime_trains(kube: Kubernetes) -> None:
+    """Kubeflow's controllers do not run, so the test makes their changes to the template."""
+    runtime, train_job = yaml.safe_load_all((INFRA / "kubernetes" / "trainjob.yaml").read_text())
     trainer, spec = (
-        wish["spec"]["trainer"],
+        train_job["spec"]["trainer"],
         runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"],
     )
     spec |= {"completionMode": "Indexed", "completions": trainer["numNodes"], "parallelism": trainer["numNodes"]}
-    spec["template"]["metadata"] = {"labels": {"jobset.sigs.k8s.io/jobset-name": wish["metadata"]["name"]}}
+    spec["template"]["metadata"] = {"labels": {"jobset.sigs.k8s.io/jobset-name": train_job["metadata"]["name"]}}
     (container,) = spec["template"]["spec"]["containers"]
-    told = {"NNODES": trainer["numNodes"], "NPROC_PER_NODE": 2, "MASTER_ADDR": "nowhere", "MASTER_PORT": 29500}
+    variables = {"NNODES": trainer["numNodes"], "NPROC_PER_NODE": 2, "MASTER_ADDR": "nowhere", "MASTER_PORT": 29500}
     index = {"fieldRef": {"fieldPath": "metadata.labels['batch.kubernetes.io/job-completion-index']"}}
-    container["env"] += [{"name": f"PET_{name}", "value": str(value)} for name, value in told.items()]
+    container["env"] += [{"name": f"PET_{name}", "value": str(value)} for name, value in variables.items()]
     container["env"] += [{"name": "PET_NODE_RANK", "valueFrom": index}]
     container["args"] = trainer["args"]
-    notes = apply(kube, 10, {"apiVersion": "batch/v1", "kind": "Job", "metadata": wish["metadata"], "spec": spec})
+    notes = apply(kube, 10, {"apiVersion": "batch/v1", "kind": "Job", "metadata": train_job["metadata"], "spec": spec})
     assert together(notes, 4) == {"node-0-0", "node-0-1", "node-1-0", "node-1-1"}
-    completes(kube, notes)
+    assert_completes(kube, notes)

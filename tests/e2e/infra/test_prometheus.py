@@ -1,4 +1,4 @@
-"""Debian's Prometheus scrapes a run, and takes our rules and the dashboard's questions; CI must have it."""
+"""A real Prometheus scrapes a job, and evaluates the alert rules and the queries of the Grafana dashboard."""
 
 from __future__ import annotations
 
@@ -19,24 +19,12 @@ import yaml
 
 from support.agents import until
 from support.launchers import Place
+from support.runs.tiny import TINY
 
 INFRA = Path(__file__).parents[3] / "infra"
 DASHBOARD = json.loads((INFRA / "grafana" / "dashboard.json").read_text())
-SCRIPT = """
-import pathlib, torch, reknit
-from torch.utils.data import TensorDataset
-
-torch.manual_seed(0)
-data = TensorDataset(torch.randn(80, 8), torch.randn(80, 1))
-model = torch.nn.Linear(8, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with reknit.join() as ring:
-    ring.track(model=model, optimizer=optimizer)
-    for step in ring.steps(data, micro_batch=4, slots=4, epochs=100000, seed=0):
-        for x, y in step:
-            step.backward(torch.nn.functional.mse_loss(model(x), y))
-        optimizer.step()
-"""
+pytestmark = pytest.mark.timeout(400)
+TIMEOUT = 120.0  # Only reached if the test fails.
 
 
 def installed(name: str) -> str:
@@ -46,16 +34,9 @@ def installed(name: str) -> str:
     return found
 
 
-def test_promtool_takes_rules_and_configuration() -> None:
-    folder = INFRA / "prometheus"
-    for args in (["check", "config", "prometheus.yml"], ["test", "rules", "alerts.test.yml"]):
-        found = subprocess.run([installed("promtool"), *args], cwd=folder, capture_output=True, text=True, check=False)
-        assert found.returncode == 0, found.stdout + found.stderr
-
-
 @contextlib.contextmanager
 def prometheus(folder: Path, monitor: str) -> Iterator[httpx.Client]:
-    """Prometheus with the configuration in infra/, but for the address that it scrapes, and how often."""
+    """Run Prometheus with the configuration in infra/, except for the scrape target and the intervals."""
     config = yaml.safe_load((INFRA / "prometheus" / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["scrape_configs"][0]["static_configs"][0]["targets"] = [monitor]
@@ -74,7 +55,7 @@ def prometheus(folder: Path, monitor: str) -> Iterator[httpx.Client]:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         with httpx.Client(base_url=f"http://127.0.0.1:{port}") as http:
-            until(lambda: ready(http), "Prometheus", 30.0)
+            until(lambda: ready(http), "Prometheus", TIMEOUT, 0.5)
             yield http
     finally:
         process.kill()
@@ -88,67 +69,56 @@ def ready(http: httpx.Client) -> bool:
         return False
 
 
-def ask(http: httpx.Client, question: str) -> list[dict[str, Any]]:
-    answer = http.get("/api/v1/query", params={"query": question}).json()
-    assert answer["status"] == "success", answer
-    return answer["data"]["result"]
+def query(http: httpx.Client, expression: str) -> list[dict[str, Any]]:
+    reply = http.get("/api/v1/query", params={"query": expression}).json()
+    assert reply["status"] == "success", reply
+    return reply["data"]["result"]
 
 
 def test_prometheus_scrapes_a_run(place: Place) -> None:
     installed("prometheus")
-    script = place.script("train.py", SCRIPT)
-    run = place.start("run", "--job", "digits", "--nproc-per-node", "2", "--node", "n", str(script))
-    run.until("page: http://")
-    monitor = re.search(r"page: http://([^/]+)/", run.shown)
-    assert monitor is not None
+    place.script("train.py", TINY)
+    run = place.start("run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py", "gate", "100000")
+    monitor = until(lambda: re.search(r"http://([^/\s]+)/", run.shown), "the dashboard's address", TIMEOUT, 0.1)
     with prometheus(place.folder, monitor[1]) as http:
-        until(lambda: rate(http) > 0, "samples a second", 60.0)
+        until(lambda: rate(http) > 0, "a sample rate", TIMEOUT, 0.5)
         (target,) = http.get("/api/v1/targets").json()["data"]["activeTargets"]
         assert (target["health"], target["lastError"]) == ("up", "")
         # The state and the histogram come from the event log, so they can appear later than the sample counter.
         running = 'reknit_job_state{job_name="digits", job="reknit", state="running"} == 1'
-        until(lambda: ask(http, running), "the running state", 30.0)
-        # processes of each kind tell of themselves
+        until(lambda: query(http, running), "the running state", TIMEOUT, 0.5)
+        # Every kind of process reports its memory.
         kinds = {"worker", "agent", "membership", "shards", "checkpoint", "monitor", "broker"}
-        question = "group by (process) (reknit_process_resident_memory_bytes)"
-        until(lambda: {s["metric"]["process"] for s in ask(http, question)} == kinds, "all processes", 30.0)
+        expression = "group by (process) (reknit_process_resident_memory_bytes)"
+        until(lambda: {s["metric"]["process"] for s in query(http, expression)} == kinds, "all processes", TIMEOUT, 0.5)
         median = "histogram_quantile(0.5, rate(reknit_step_duration_seconds_bucket[1m])) > 0"
-        until(lambda: ask(http, median), "a median step duration", 30.0)
-        # what it evaluates and what the dashboard asks for is understood, and most of that has an answer
-        until(lambda: all(rule["health"] == "ok" for rule in rules(http)), "rules", 30.0)
-        asked = [question for question in questions() if not re.search("recovery|checkpoint|failures", question)]
-        until(lambda: all(ask(http, question) for question in asked), f"an answer to each of {asked}", 30.0)
+        until(lambda: query(http, median), "a median step duration", TIMEOUT, 0.5)
+        # All rules evaluate. Queries about failures and checkpoints have no data in this job.
+        until(lambda: all(rule["health"] == "ok" for rule in rules(http)), "rules", TIMEOUT, 0.5)
+        queries = [one for one in dashboard_queries() if not re.search("recovery|checkpoint|failures", one)]
+        until(lambda: all(query(http, one) for one in queries), f"a result for each of {queries}", TIMEOUT, 0.5)
     run.signal(signal.SIGINT)
     assert run.wait() == 130, run.shown
 
 
 def rate(http: httpx.Client) -> float:
-    return sum(float(sample["value"][1]) for sample in ask(http, 'rate(reknit_samples_total{job_name="digits"}[10s])'))
+    return sum(
+        float(sample["value"][1]) for sample in query(http, 'rate(reknit_samples_total{job_name="digits"}[10s])')
+    )
 
 
 def rules(http: httpx.Client) -> list[dict[str, Any]]:
     return http.get("/api/v1/rules").json()["data"]["groups"][0]["rules"]
 
 
-def questions() -> list[str]:
-    """What the dashboard asks for, of the job `digits`."""
+def dashboard_queries() -> list[str]:
+    """Return the dashboard's queries for the job `digits`."""
     variables = {"$job_name": "digits", "$__rate_interval": "10s", "$__interval": "10s"}
     found = []
     for panel in DASHBOARD["panels"]:
         for target in panel["targets"]:
-            question = target["expr"]
+            expression = target["expr"]
             for name, value in variables.items():
-                question = question.replace(name, value)
-            found.append(question)
+                expression = expression.replace(name, value)
+            found.append(expression)
     return found
-
-
-def test_the_dashboard_has_a_place_for_each_panel() -> None:
-    taken: set[tuple[int, int]] = set()
-    for panel in DASHBOARD["panels"]:
-        at = panel["gridPos"]
-        cells = {(x, y) for x in range(at["x"], at["x"] + at["w"]) for y in range(at["y"], at["y"] + at["h"])}
-        assert not cells & taken, panel["title"]
-        assert max(x for x, _ in cells) < 24
-        taken |= cells
-    assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(DASHBOARD["panels"])

@@ -1,4 +1,4 @@
-"""infra/ray on a real Ray whose own autoscaler starts the nodes, as processes, in a network namespace."""
+"""Runs infra/ray on a real Ray cluster in a network namespace. Ray's autoscaler starts the nodes as processes."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from support.launchers import Command, Place
 from support.runs.hosts import Hosts, NoHosts
 from support.runs.step_notes import SCRIPT, Notes, all_calm, together
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
 RAY = Path(sys.executable).with_name("ray")
 MEMORY = 80 << 20
 CONFIG = {
     "cluster_name": "test",
-    "max_workers": 6,  # those that were lost still count
+    "max_workers": 6,  # Lost nodes still count.
     "provider": {
         "type": "fake_multinode",
         "use_node_id_as_ip": True,
@@ -46,20 +46,20 @@ CONFIG = {
     "file_mounts": {},
     "cluster_synced_files": [],
     **{f"{what}_commands": [] for what in ("initialization", "setup", "head_setup", "worker_setup")},
-    **{f"{who}_start_ray_commands": [] for who in ("head", "worker")},
+    **{f"{role}_start_ray_commands": [] for role in ("head", "worker")},
 }
 Start = Callable[..., Command]
 
 
 @pytest.fixture
 def start(place: Place) -> Iterator[Start]:
-    """Starts a command on the head, which has no CPU to give."""
+    """Yield a function that starts a command on the head node, which offers no CPUs."""
     if importlib.util.find_spec("ray") is None:
         pytest.skip("needs: pip install ray")
     try:
         with Hosts() as hosts, tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as folder:
             head = hosts.add("head")
-            hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray finds its address by that
+            hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray derives its address from it.
             env = place.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": folder, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
             env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
             env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
@@ -77,7 +77,7 @@ def start(place: Place) -> Iterator[Start]:
                 yield command
             finally:
                 place.clean()
-                for log in Path(folder).glob("ray/session_latest/logs/monitor.log"):  # shown if the test has failed
+                for log in Path(folder).glob("ray/session_latest/logs/monitor.log"):  # Shown if the test fails.
                     print(log.read_text()[-3000:])
     except NoHosts as error:
         pytest.skip(str(error))
@@ -93,7 +93,7 @@ def raylet(notes: Notes, worker: str) -> psutil.Process:
     return next(parent for parent in psutil.Process(pid).parents() if parent.name() == "raylet")
 
 
-def test_the_autoscaler_gives_nodes_also_for_one_that_is_drained_or_lost(start: Start, place: Place) -> None:
+def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, place: Place) -> None:
     notes, driver = Notes(place.folder / "steps"), train(start, 40)
     try:
         drained, lost = together(notes, 2)
@@ -119,7 +119,7 @@ def test_the_autoscaler_gives_nodes_also_for_one_that_is_drained_or_lost(start: 
     all_calm(notes, place.folder)
 
 
-def test_all_ends_with_the_program_and_the_same_command_goes_on(start: Start, place: Place) -> None:
+def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, place: Place) -> None:
     place.call("secure", "init")
     notes = Notes(place.folder / "steps")
     for number, code in ((signal.SIGTERM, 143), (signal.SIGKILL, -9)):
@@ -130,6 +130,10 @@ def test_all_ends_with_the_program_and_the_same_command_goes_on(start: Start, pl
             assert (place.home / "ray/t/secure/keys/ray.json").exists()
             driver.signal(number)
             assert driver.wait(120) == code
-            until(lambda: not any(map(place.pids, ("reknit ", "reknit.", "nats-server"))), "nothing is left", 120)
+            until(
+                lambda: not any(map(place.pids, ("reknit ", "reknit.", "nats-server"))),
+                "all processes have exited",
+                120,
+            )
         finally:
             print(driver.shown)

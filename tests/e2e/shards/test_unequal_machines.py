@@ -1,4 +1,4 @@
-"""A real job with a worker that is slower than the others: it has fewer slots, and no bit is another."""
+"""A job in which one worker is much slower than the others."""
 
 from __future__ import annotations
 
@@ -6,32 +6,32 @@ import pytest
 
 from support.agents import until
 from support.launchers import Place
-from support.runs.jobs import PATIENCE, Job
-from support.runs.step_notes import SCRIPT, Step
+from support.runs.step_notes import SCRIPT, Notes, all_calm
 
-SLOW = SCRIPT.replace("time.sleep(pace)", "time.sleep(pace * (1 if ring.id < 'n-2' else 40))")
+TIMEOUT = 150.0  # Only reached if the test fails.
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_a_slow_worker_has_fewer_slots_and_has_them_from_the_first_step_on_in_the_next_run(place: Place) -> None:
-    job = Job(place, "j", script=SLOW)
+@pytest.mark.timeout(400)
+def test_slow_worker_gets_fewer_slots_and_the_next_run_starts_with_that_assignment(place: Place) -> None:
+    notes = Notes(place.folder)
+    place.script("train.py", SCRIPT.replace("time.sleep(pace)", "time.sleep(pace * (40 if ring.id == 'n-2' else 1))"))
+    command = ("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=3", "train.py", ".", "0.02", "100000", "-1")
 
-    def of_the_slow_one() -> list[Step]:
-        return [s for s in job.steps() if s.worker == "n-2"]
+    def slots_of_slow_worker() -> list[int]:
+        return [step.slots for step in notes.read() if step.worker == "n-2"]
 
-    def share() -> int:
-        last = job.events("shards.planned")[-1]["ranges"][-1]
-        return int(last["end"] - last["first"])
+    place.call("up")
+    run = place.start(*command)
+    until(lambda: slots_of_slow_worker()[-3:] == [1, 1, 1], "the slow worker has one slot", TIMEOUT, 0.1)
+    place.call("stop", "--job=t")
+    run.wait(TIMEOUT)
 
-    job.up()
-    job.node("n", "--nproc-per-node", "3")
-    until(lambda: [s.slots for s in of_the_slow_one()[-3:]] == [1, 1, 1], "that the slow one has one slot", PATIENCE)
-    assert share() == 1
-    job.stop()
-    before = len(of_the_slow_one())
-    job.node("n", "--nproc-per-node", "3")
-    until(lambda: len(of_the_slow_one()) > before, "the next run", PATIENCE)
-    assert share() == 1
-    job.stop()
-    job.check()
+    steps_of_first_run = len(slots_of_slow_worker())
+    run = place.start(*command)
+    until(lambda: len(slots_of_slow_worker()) > steps_of_first_run, "the next run", TIMEOUT, 0.1)
+    plan = [row["event"] for row in place.json("events", "--job=t") if row["event"]["kind"] == "shards.planned"][-1]
+    assert [one["end"] - one["first"] for one in plan["ranges"] if one["worker"] == "n-2"] == [1]
+    place.call("stop", "--job=t")
+    run.wait(TIMEOUT)
+    all_calm(notes, place.folder)
+    assert place.json("ledger", "verify", "--job=t")["ok"]

@@ -1,4 +1,4 @@
-"""Three brokers that are a cluster: the one that leads the log is killed, and nothing is lost or doubled."""
+"""The event log on a cluster of three brokers, while brokers fail."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.clusters import Cluster
 from support.membership.stand_ins import Agent
 from support.services.service_process import ServiceProcess, ready
 
-pytestmark = pytest.mark.slow  # an election takes 4 to 9 s
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]  # An election takes 4 to 9 s.
 
 
 @pytest.fixture
@@ -26,24 +26,25 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-async def test_killing_the_leader_loses_and_doubles_nothing(cluster: Cluster) -> None:
-    async with joined(cluster.endpoint, "speaker", 60.0) as speaker, joined(cluster.endpoint, "hearer") as hearer:
+async def test_no_event_is_lost_or_duplicated_when_the_leader_dies(cluster: Cluster) -> None:
+    async with (
+        joined(cluster.endpoint, "publisher", 60.0) as publisher,
+        joined(cluster.endpoint, "subscriber") as subscriber,
+    ):
         info = await cluster.info()
         assert info["config"]["num_replicas"] == 3
-        heard: list = []
-        await hearer.follow(heard.append, job="job")
-        count, slowest = 0, 0.0
+        received: list = []
+        await subscriber.follow(received.append, job="job")
+        count = 0
         killed: list[int] = []
 
-        async def speak() -> None:
-            nonlocal count, slowest
+        async def publish() -> None:
+            nonlocal count
             while len(killed) < 2 or count % 50:
-                began = time.monotonic()
-                await speaker.publish("job", numbered(count), deadline=90.0)
-                slowest = max(slowest, time.monotonic() - began)
+                await publisher.publish("job", numbered(count), deadline=90.0)
                 count += 1
 
-        speaking = asyncio.create_task(speak())
+        publishing = asyncio.create_task(publish())
         try:
             for _ in range(2):
                 before = count
@@ -54,16 +55,15 @@ async def test_killing_the_leader_loses_and_doubles_nothing(cluster: Cluster) ->
                 await until(lambda before=before: count >= before + 100, "another hundred after the election", 90.0)
                 cluster.start(leader)
                 killed.append(leader)
-            await asyncio.wait_for(speaking, 90.0)
+            await asyncio.wait_for(publishing, 90.0)
         finally:
-            speaking.cancel()
-        await until(lambda: len(heard) >= count, "all events at the hearer")
-        assert numbers(heard) == list(range(count))
-        assert [r.event.workers for r in await hearer.backlog(job="job")] == list(range(count))
-        print(f"{count} events, leader killed twice, slowest publication {slowest:.1f} s")
+            publishing.cancel()
+        await until(lambda: len(received) >= count, "all events at the subscriber")
+        assert numbers(received) == list(range(count))
+        assert [r.event.workers for r in await subscriber.backlog(job="job")] == list(range(count))
 
 
-async def test_worlds_go_on_after_an_election_each_exactly_once(cluster: Cluster) -> None:
+async def test_membership_changes_exactly_once_when_a_node_dies_with_the_leader(cluster: Cluster) -> None:
     end = cluster.endpoint
     async with joined(end, "test", 60.0) as bus:
         with (
@@ -75,19 +75,19 @@ async def test_worlds_go_on_after_an_election_each_exactly_once(cluster: Cluster
         ):
             await ready(bus, "membership", first.pid)
             await ready(bus, "membership-standby", second.pid)
-            heard: list = []
-            await bus.follow(heard.append, job="j")
+            received: list = []
+            await bus.follow(received.append, job="j")
             spec = JobSubmitted(run="r1", script="t.py", min_nodes=1, max_nodes=3, last_call=60.0)
             await bus.publish("j", spec)
 
             def worlds() -> list[WorldChanged]:
-                return [r.event for r in heard if isinstance(r.event, WorldChanged)]
+                return [r.event for r in received if isinstance(r.event, WorldChanged)]
 
             def members() -> list[str]:
                 return sorted(m.worker for m in worlds()[-1].members) if worlds() else []
 
             await until(lambda: members() == ["a-0", "b-0", "c-0"], "the first world", 60.0)
-            await asyncio.sleep(1.0)  # a few heartbeats
+            await cluster.whole()
             leader = await cluster.leader()
             began = time.monotonic()
             cluster.kill(leader)
@@ -96,26 +96,26 @@ async def test_worlds_go_on_after_an_election_each_exactly_once(cluster: Cluster
             print(f"leader and a node killed together -> world: {time.monotonic() - began:.1f} s")
             assert [w.generation for w in worlds()] == list(range(1, len(worlds()) + 1))
             assert worlds()[-1].removed == ("b-0",)
-            assert not [r for r in heard if isinstance(r.event, WorkerExited) and r.event.node != "b"]
+            assert not [r for r in received if isinstance(r.event, WorkerExited) and r.event.node != "b"]
 
 
-async def test_a_log_that_was_begun_on_two_brokers_grows_to_three_copies(tmp_path: Path) -> None:
+async def test_log_grows_to_three_replicas_when_the_third_broker_starts(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         await cluster.formed()
         cluster.kill(2)
         async with joined(cluster.endpoint, "one", 60.0) as bus:
             await bus.publish("job", numbered(1), deadline=60.0)
-            few = (await cluster.info())["config"]["num_replicas"]
+            initial = (await cluster.info())["config"]["num_replicas"]
             cluster.start(2)
             deadline = time.monotonic() + 60.0
             while (await cluster.info())["config"]["num_replicas"] != 3:
-                assert time.monotonic() < deadline, f"it stays at {few}"
+                assert time.monotonic() < deadline, f"the number of replicas is still {initial}"
                 async with joined(cluster.endpoint, "two", 60.0):
                     pass
             assert [r.event.workers for r in await bus.backlog(job="job")] == [1]
 
 
-async def test_replicas_that_were_asked_for_are_not_raised_by_others(cluster: Cluster) -> None:
+async def test_explicit_replica_count_is_kept_by_other_clients(cluster: Cluster) -> None:
     one = msgspec.structs.replace(cluster.endpoint, replicas=1)
     async with joined(one, "one", 60.0), joined(cluster.endpoint, "two", 60.0):
         assert (await cluster.info())["config"]["num_replicas"] == 1

@@ -1,4 +1,4 @@
-"""The files under infra/ parse, fit together, and are taken by the programs they are for, where those are installed."""
+"""The files under infra/ are consistent with each other, and the programs that read them accept them."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from reknit.services.monitor.providers import kubernetes
 
 INFRA = Path(__file__).parents[3] / "infra"
 KNOWN_ENV = {name for setting in NAMES for name in env_names(setting)} | set(INTERNAL_ENV)
-PASSWORDS = {"REKNIT_NATS_PASSWORD", "REKNIT_NATS_SYSTEM_PASSWORD", "REKNIT_NATS_STORE"}
-PASSWORDS |= {"REKNIT_NATS_NAME", "REKNIT_NATS_ROUTE_PASSWORD", "REKNIT_GRAFANA_PASSWORD"}
-"""Of the broker and Grafana, not of reknit."""
+THIRD_PARTY_ENV = {"REKNIT_NATS_PASSWORD", "REKNIT_NATS_SYSTEM_PASSWORD", "REKNIT_NATS_STORE"}
+THIRD_PARTY_ENV |= {"REKNIT_NATS_NAME", "REKNIT_NATS_ROUTE_PASSWORD", "REKNIT_GRAFANA_PASSWORD"}
+"""Variables that the broker and Grafana read."""
 
 
 def load(name: str) -> Any:
@@ -48,11 +48,11 @@ def pod_of(document: dict[str, Any]) -> dict[str, Any]:
 # ------------------------------------------------------------------------------------------------------- everything
 
 
-@pytest.mark.parametrize("file", sorted(p for p in INFRA.rglob("*") if p.is_file()), ids=lambda p: p.name)
-def test_variables_that_are_set_are_known(file: Path) -> None:
-    named = set(re.findall(r"\bREKNIT_[A-Z_]+[A-Z]\b", file.read_text()))
-    of_units = {"REKNIT_SCRIPT", "REKNIT_UP_FLAGS"}  # systemd's own, split into words by it
-    assert named <= KNOWN_ENV | PASSWORDS | of_units
+def test_files_use_only_known_environment_variables() -> None:
+    systemd_variables = {"REKNIT_SCRIPT", "REKNIT_UP_FLAGS"}  # systemd expands these into command lines.
+    for file in filter(Path.is_file, INFRA.rglob("*")):
+        named = set(re.findall(r"\bREKNIT_[A-Z_]+[A-Z]\b", file.read_text(errors="replace")))
+        assert named <= KNOWN_ENV | THIRD_PARTY_ENV | systemd_variables, file
 
 
 # ---------------------------------------------------------------------------------------------------------- compose
@@ -80,13 +80,13 @@ def test_compose_mounts_files_that_exist_and_volumes_that_are_declared() -> None
             assert "healthcheck" in compose["services"][needed]
 
 
-def test_compose_asks_for_each_password_that_the_example_lists() -> None:
+def test_compose_uses_the_variables_of_the_example_file() -> None:
     listed = set(re.findall(r"^(\w+)=", (INFRA / ".env.example").read_text(), re.MULTILINE))
     used = set(re.findall(r"\$\{(\w+)", (INFRA / "compose.yaml").read_text()))
     assert used == listed
 
 
-def test_prometheus_scrapes_the_port_that_the_monitor_has() -> None:
+def test_prometheus_scrapes_the_port_of_the_monitor() -> None:
     monitor = load("compose.yaml")["services"]["monitor"]
     config = load("prometheus/prometheus.yml")
     (target,) = config["scrape_configs"][0]["static_configs"][0]["targets"]
@@ -95,8 +95,8 @@ def test_prometheus_scrapes_the_port_that_the_monitor_has() -> None:
     assert all((INFRA / "prometheus" / file).is_file() for file in config["rule_files"])
 
 
-def test_alert_rules_and_dashboard_ask_for_figures_and_states_that_exist() -> None:
-    """Those in docs/monitor.md: a test of the monitor's holds that table against what a scrape gets."""
+def test_alert_rules_and_dashboard_use_existing_metrics_and_states() -> None:
+    """A test of the monitor checks that docs/monitor.md lists the metrics of a real scrape."""
     families = set(re.findall(r"`(reknit_\w+)", (INFRA.parent / "docs" / "monitor.md").read_text()))
     dashboard = (INFRA / "grafana" / "dashboard.json").read_text()
     assert {re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"reknit_\w+", dashboard)} <= families
@@ -158,7 +158,7 @@ def test_kubernetes_workers_are_started_with_flags_that_exist() -> None:
     assert (INFRA.parent / Path(args[script]).relative_to("/app")).is_file()
     flags = [arg.partition("=")[0].removeprefix("--").replace("-", "_") for arg in args[1:script]]
     assert set(flags) <= set(NAMES)
-    env = {e["name"] for e in container["env"]} | {"JOB_COMPLETION_INDEX"}  # of each indexed Job
+    env = {e["name"] for e in container["env"]} | {"JOB_COMPLETION_INDEX"}  # Set in every indexed Job.
     assert set(re.findall(r"\$\((\w+)\)", " ".join(args))) <= env
     mounts = {m["name"]: m["mountPath"] for m in container["volumeMounts"]}
     checkpoints = next(a.split("=")[1] for a in args if a.startswith("--checkpoint-dir"))
@@ -166,12 +166,12 @@ def test_kubernetes_workers_are_started_with_flags_that_exist() -> None:
     assert mounts["checkpoints"] == checkpoints == service["volumeMounts"][0]["mountPath"]
 
 
-def test_kubernetes_takes_every_document() -> None:
+def test_kubernetes_manifests_match_the_schema() -> None:
     for document in documents():
         kubernetes_validate.validate(document, "1.34", strict=True)
 
 
-def test_the_monitor_may_do_what_it_does_when_it_scales() -> None:
+def test_scaling_role_grants_only_what_the_provider_uses() -> None:
     account, role, binding = yaml.safe_load_all((INFRA / "kubernetes" / "scaling.yaml").read_text())
     for document in (account, role, binding):
         kubernetes_validate.validate(document, "1.34", strict=True)
@@ -184,7 +184,7 @@ def test_the_monitor_may_do_what_it_does_when_it_scales() -> None:
         assert rule["verbs"] == ["patch"]
 
 
-OF_A_POD = {
+POD_FIELDS = {
     "metadata.labels['app']": "digits",
     "metadata.labels['batch.kubernetes.io/controller-uid']": "c0cb589e-76e6-41d1-9b40-d16588d8c502",
     "metadata.labels['batch.kubernetes.io/job-completion-index']": "3",
@@ -192,33 +192,33 @@ OF_A_POD = {
     "metadata.name": "digits-3-9slzs",
     "status.podIP": "10.0.0.7",
 }
-"""What Kubernetes 1.34 has given a pod of this Job."""
+"""Values that Kubernetes 1.34 assigned to a pod of this Job."""
 
 
-def test_kubernetes_tells_a_pod_its_run_and_its_place() -> None:
+def test_kubernetes_pod_receives_its_run_id_name_and_address() -> None:
     (container,) = pod_of(of_kind("Job")["digits"])["containers"]
     env = {"NATS_PASSWORD": "pw"}
-    env |= {e["name"]: OF_A_POD[at] for e in container["env"] if (at := _field(e))}
-    env["JOB_COMPLETION_INDEX"] = OF_A_POD["metadata.labels['batch.kubernetes.io/job-completion-index']"]
+    env |= {e["name"]: POD_FIELDS[at] for e in container["env"] if (at := _field(e))}
+    env["JOB_COMPLETION_INDEX"] = POD_FIELDS["metadata.labels['batch.kubernetes.io/job-completion-index']"]
     args = [re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], arg) for arg in container["args"]]
-    assert "--node=digits-3" in args, "the same for a pod that replaces it"
+    assert "--node=digits-3" in args, "a replacement pod must get the same name"
     assert "--host=10.0.0.7" in args
-    assert env["REKNIT_RUN_ID"] == OF_A_POD["metadata.labels['batch.kubernetes.io/controller-uid']"]
+    assert env["REKNIT_RUN_ID"] == POD_FIELDS["metadata.labels['batch.kubernetes.io/controller-uid']"]
 
 
 def _field(entry: dict[str, Any]) -> str:
     return str(entry.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath", ""))
 
 
-def test_kubernetes_lets_the_images_user_write() -> None:
+def test_kubernetes_volume_is_writable_by_the_user_of_the_image() -> None:
     (user,) = re.findall(r"useradd .*--uid (\d+)", (INFRA / "Dockerfile").read_text())
     pods = [pod_of(of_kind("Job")["digits"]), pod_of(of_kind("Deployment")["checkpoint"])]
     assert {pod["securityContext"]["fsGroup"] for pod in pods} == {int(user)}
     mounting = [pod_of(d) for d in documents() if "persistentVolumeClaim" in str(d)]
-    assert mounting == pods[::-1], "whoever mounts the volume"
+    assert mounting == pods[::-1], "no other pod mounts the volume"
 
 
-def test_kubernetes_keeps_as_many_pods_as_the_job_needs() -> None:
+def test_kubernetes_disruption_budget_matches_nnodes() -> None:
     (container,) = pod_of(of_kind("Job")["digits"])["containers"]
     (fewest, most) = next(a.partition("=")[2] for a in container["args"] if a.startswith("--nnodes")).split(":")
     budget = of_kind("PodDisruptionBudget")["digits"]["spec"]
@@ -229,7 +229,7 @@ def test_kubernetes_keeps_as_many_pods_as_the_job_needs() -> None:
 
 
 @pytest.mark.skipif(not shutil.which("kubectl"), reason="kubectl is not installed")
-def test_kustomize_takes_it() -> None:
+def test_kustomize_builds_all_manifests() -> None:
     made = subprocess.run(["kubectl", "kustomize", INFRA], check=False, capture_output=True, text=True)
     assert made.returncode == 0, made.stderr
     kinds = [d["kind"] for d in yaml.safe_load_all(made.stdout)]
@@ -240,18 +240,18 @@ def test_kustomize_takes_it() -> None:
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
-def test_systemd_takes_the_units(tmp_path: Path) -> None:
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     units = []
     for file in (INFRA / "systemd").iterdir():
         unit = tmp_path / file.name
         unit.write_text(file.read_text().replace("/opt/reknit/bin/reknit", str(shutil.which("true"))))
         units.append(str(unit))
-    said = subprocess.run(["systemd-analyze", "verify", *units], check=False, capture_output=True, text=True)
-    assert said.returncode == 0, said.stderr
-    assert not said.stderr.strip()
+    result = subprocess.run(["systemd-analyze", "verify", *units], check=False, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert not result.stderr.strip()
 
 
-def test_units_end_only_the_launcher_and_give_it_time() -> None:
+def test_systemd_units_stop_the_launcher_gracefully() -> None:
     for file in (INFRA / "systemd").iterdir():
         unit = file.read_text()
         assert "KillMode=mixed" in unit
@@ -261,9 +261,30 @@ def test_units_end_only_the_launcher_and_give_it_time() -> None:
 # ------------------------------------------------------------------------------------------------------------ image
 
 
-def test_the_image_copies_all_that_the_wheel_is_built_from() -> None:
+def test_dockerfile_copies_all_inputs_of_the_wheel() -> None:
     text = (INFRA / "Dockerfile").read_text()
     copied = {word for line in re.findall(r"^COPY (?!--from)(.+)$", text, re.MULTILINE) for word in line.split()[:-1]}
     needed = {"pyproject.toml", "constraints.txt", "README.md", "LICENSE", "src", "services", "worker"}
     assert copied == needed | {"examples"}
     assert all((INFRA.parent / name).exists() for name in copied)
+
+
+# ------------------------------------------------------------------------------------------------------- monitoring
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed (apt install prometheus)")
+def test_promtool_accepts_the_rules_and_the_configuration() -> None:
+    for args in (["check", "config", "prometheus.yml"], ["test", "rules", "alerts.test.yml"]):
+        subprocess.run(["promtool", *args], cwd=INFRA / "prometheus", check=True)
+
+
+def test_grafana_panels_do_not_overlap() -> None:
+    panels = json.loads((INFRA / "grafana" / "dashboard.json").read_text())["panels"]
+    taken: set[tuple[int, int]] = set()
+    for panel in panels:
+        at = panel["gridPos"]
+        cells = {(x, y) for x in range(at["x"], at["x"] + at["w"]) for y in range(at["y"], at["y"] + at["h"])}
+        assert not cells & taken, panel["title"]
+        assert max(x for x, _ in cells) < 24
+        taken |= cells
+    assert len({panel["id"] for panel in panels}) == len(panels)

@@ -1,4 +1,4 @@
-"""A broker with infra/nats/server.conf serves a job as the embedded one does."""
+"""A broker with infra/nats/server.conf behaves like the embedded broker."""
 
 from __future__ import annotations
 
@@ -48,23 +48,23 @@ def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
         server.wait(10)
 
 
-async def test_it_stores_replays_and_tells_of_connections_that_end(endpoint: Endpoint) -> None:
+async def test_broker_stores_events_and_reports_disconnects(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         for n in (1, 2, 3):
             await bus.publish("job", numbered(n))
-        heard: list = []
-        await bus.follow(heard.append, job="job")
-        assert numbers(heard) == [1, 2, 3]
-        gone: list[tuple[int, str]] = []
-        assert await bus.disconnects(lambda client, name: gone.append((client, name)))
-        async with joined(endpoint, "somebody"):
+        received: list = []
+        await bus.follow(received.append, job="job")
+        assert numbers(received) == [1, 2, 3]
+        disconnected: list[tuple[int, str]] = []
+        assert await bus.disconnects(lambda client, name: disconnected.append((client, name)))
+        async with joined(endpoint, "other"):
             pass
-        await until(lambda: any(name == "somebody" for _, name in gone), "the notice of a connection that ended")
+        await until(lambda: any(name == "other" for _, name in disconnected), "the disconnect advisory")
 
 
-async def test_it_lets_in_nobody_without_the_password(endpoint: Endpoint) -> None:
-    async with joined(endpoint):  # it is up
+async def test_broker_rejects_a_wrong_password(endpoint: Endpoint) -> None:
+    async with joined(endpoint):  # Waits until the broker is ready.
         pass
-    stranger = Endpoint(url=endpoint.url, user="reknit", password="wrong")
+    intruder = Endpoint(url=endpoint.url, user="reknit", password="wrong")
     with pytest.raises(Unauthorized):
-        await Bus.connect(stranger, source="stranger", timeout=5.0)
+        await Bus.connect(intruder, source="intruder", timeout=5.0)

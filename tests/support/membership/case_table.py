@@ -21,7 +21,7 @@ ROWS = (
         (
             "integration/membership/test_process.py::test_a_killed_agent_takes_its_workers_along_in_one_change",
             "unit/membership/detection/test_deaths.py::test_a_node_killed_with_all_its_workers_is_one_change_in_milliseconds",
-            "e2e/faults/test_hosts.py::test_a_node_is_killed_and_started_again",
+            "e2e/faults/test_nodes.py::test_launcher_restarts_an_agent_that_is_killed_with_its_worker",
         ),
     ),
     Row(
@@ -125,7 +125,7 @@ ROWS = (
         "the network splits for long and heals",
         "the side that reaches the log goes on; the other says so, waits, commits nothing, comes back as newcomers",
         (
-            "e2e/faults/test_hosts.py::test_of_two_halves_only_that_with_the_log_goes_on",
+            "e2e/faults/test_hosts.py::test_partition_stops_the_half_without_the_broker",
             "integration/worker/agent/test_broker_connection.py::test_the_broker_goes_and_comes_back",
         ),
     ),
@@ -133,17 +133,17 @@ ROWS = (
         "the network splits in two halves that both have the minimum",
         "one log, one sequence of worlds: at most one side commits steps, also if both sides reach it",
         (
-            "e2e/faults/test_hosts.py::test_of_two_halves_only_that_with_the_log_goes_on",
-            "e2e/faults/test_hosts.py::test_of_two_halves_that_both_reach_the_log_one_goes_on",
+            "e2e/faults/test_hosts.py::test_partition_stops_the_half_without_the_broker",
+            "e2e/faults/test_hosts.py::test_partition_stops_one_half_when_both_reach_the_broker",
         ),
     ),
     Row(
         "paths between workers are cut, and all of them reach the broker",
         "the ring goes round them; where no order does, the greater part goes on, the others are put out and come back",
         (
-            "e2e/faults/test_hosts.py::test_a_path_that_loses_everything_is_routed_round",
-            "e2e/faults/test_hosts.py::test_of_two_halves_that_both_reach_the_log_one_goes_on",
-            "e2e/faults/test_hosts.py::test_who_reaches_one_of_the_others_only_is_out_and_held_down",
+            "e2e/faults/test_hosts.py::test_ring_order_avoids_a_path_that_drops_packets_in_one_direction",
+            "e2e/faults/test_hosts.py::test_partition_stops_one_half_when_both_reach_the_broker",
+            "e2e/faults/test_nodes.py::test_one_of_two_nodes_continues_when_the_path_between_them_is_cut",
             "unit/membership/ring/test_network_partition.py::test_two_halves_of_four_the_one_with_the_oldest_goes_on_and_the_others_are_put_out",
             "unit/membership/ring/test_network_partition.py::test_nobody_is_put_out_if_the_others_could_not_go_on",
         ),
@@ -153,7 +153,7 @@ ROWS = (
         "what it still sends is of an old generation and refused; it comes back as a newcomer",
         (
             "integration/membership/test_process.py::test_a_stopped_worker_is_out_and_comes_back_when_it_goes_on",
-            "e2e/faults/test_hosts.py::test_who_is_frozen_is_left_out_and_comes_back",
+            "e2e/faults/test_hosts.py::test_frozen_node_is_evicted_and_rejoins",
         ),
     ),
     Row(
@@ -195,9 +195,9 @@ ROWS = (
         "the broker that leads the log dies, in a cluster of three",
         "no event is lost or doubled; worlds go on after the election; a run ends as if nothing had been",
         (
-            "e2e/infra/test_cluster_run.py::test_the_broker_that_leads_the_log_dies_and_the_run_ends_as_if_nothing_had_been",
-            "integration/infra/test_cluster.py::test_killing_the_leader_loses_and_doubles_nothing",
-            "integration/infra/test_cluster.py::test_worlds_go_on_after_an_election_each_exactly_once",
+            "e2e/infra/test_broker_cluster.py::test_membership_is_unchanged_when_the_leader_dies",
+            "integration/infra/test_cluster.py::test_no_event_is_lost_or_duplicated_when_the_leader_dies",
+            "integration/infra/test_cluster.py::test_membership_changes_exactly_once_when_a_node_dies_with_the_leader",
         ),
     ),
 )

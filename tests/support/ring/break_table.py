@@ -35,7 +35,7 @@ def _hosts(test: str) -> str:
 
 
 def _away(test: str) -> str:
-    return f"e2e/faults/test_broker_away.py::{test}"
+    return f"e2e/faults/test_broker_outage.py::{test}"
 
 
 ROWS = (
@@ -44,21 +44,21 @@ ROWS = (
         "its agent, 0.5 ms; a reset, a few ms",
         "0.1 to 0.3 s",
         "the others finish the step in flight with its slots; it is started anew and caught up before it comes in",
-        (_moments("test_at_some_messages"), _moments("test_at_every_message"), _hosts("test_killed_workers")),
+        (_moments("test_at_some_messages"), _moments("test_at_every_message"), _hosts("test_sole_survivor")),
     ),
     Row(
         "several die at once: neighbours, the first, the last, all but one, all that compute",
         "as one",
         "0.2 to 0.4 s",
         "one change of the world; who is left computes everything",
-        ("integration/faults/test_several.py::test_at_some_messages", _hosts("test_killed_workers")),
+        ("integration/faults/test_several.py::test_at_some_messages", _hosts("test_sole_survivor")),
     ),
     Row(
         "a whole node is killed",
         "resets, refused dials",
         "0.2 to 0.5 s",
         "as for one worker; it may be started again at any time",
-        (_hosts("test_a_node_is_killed"),),
+        ("e2e/faults/test_nodes.py::test_one_of_two_nodes_continues",),
     ),
     Row(
         "it dies with a result that others lack",
@@ -74,7 +74,7 @@ ROWS = (
         "another world; the mending begins anew and keeps what was computed",
         (
             _moments("test_a_second_break_at_every_message_of_the_mending"),
-            _hosts("test_a_second_break_while_the_first_is_mended"),
+            _hosts("test_worker_is_killed_during_recovery"),
         ),
     ),
     Row(
@@ -82,49 +82,49 @@ ROWS = (
         "no heartbeat, no answer to a dial, or others wait for it",
         "1.4 to 2 s, once 3.3",
         "left out; when it is back, the same processes come in again as new members",
-        (_hosts("test_a_host_is_gone"), _hosts("test_hosts_are_gone"), _moments("test_at_some_messages")),
+        ("e2e/faults/test_nodes.py::test_gossip_reports_a_lost_host", _moments("test_at_some_messages")),
     ),
     Row(
         "a worker is stopped (SIGSTOP), alone, with its agent, or the whole node",
         "the kernel's word through the agent, and silence",
         "1.4 to 2 s",
         "left out; what it still had to send counts for nothing; it comes back by itself",
-        (_hosts("test_who_is_frozen"), "e2e/faults/test_first_world.py::test_one_is_lost"),
+        (_hosts("test_frozen_node"), "e2e/faults/test_nodes.py::test_job_starts_when_a_worker_freezes"),
     ),
     Row(
         "a connection is reset while both ends live",
         "at once",
         "0.2 to 0.4 s",
         "linked anew 150 ms later, nobody is left out; the step goes on where it was",
-        (_hosts("test_a_reset"), _moments("test_at_some_messages")),
+        (_hosts("test_reset_connection"), _moments("test_at_some_messages")),
     ),
     Row(
         "a path loses everything, in one direction or both, while both ends live",
         "5 s of silence on the link; then 3 s without an answer to a dial",
         "5 s if the link had failed before, else 9 to 12 s",
         "another ring order goes round it; nobody is left out",
-        (_hosts("test_a_path_that_loses_everything"), _hosts("test_a_path_that_loses_one_direction")),
+        (_hosts("test_ring_order_avoids_a_path"),),
     ),
     Row(
         "a slow host",
         "not at all",
         "steps are slower",
         "nothing else: the same world, the same bits",
-        (_hosts("test_a_slow_host"),),
+        (_hosts("test_slow_host"),),
     ),
     Row(
         "the network is split, one half without the broker",
         "as hosts that are gone",
         "1.7 s",
         "the half with the log goes on, the other waits and comes back; only one of them can commit",
-        (_hosts("test_of_two_halves_only"),),
+        (_hosts("test_partition_stops_the_half"),),
     ),
     Row(
         "the ring's paths are split, both halves reach the broker",
         "as lost paths",
         "22 s",
         "no order avoids it: after four tries one half goes on, the other is put out and comes back when it is over",
-        (_hosts("test_of_two_halves_that_both"),),
+        (_hosts("test_partition_stops_one_half"),),
     ),
     Row(
         "broker or control plane killed, stopped or cut off",
@@ -132,7 +132,7 @@ ROWS = (
         "no pause; a break meanwhile: 0.2 to 4.4 s after it is back",
         "steps go on, nobody is left out; the ring is closed over a worker that dies (0.9 s); "
         "what else breaks meanwhile is mended when it is back",
-        (_away("test_steps_go_on"), _away("test_what_breaks_meanwhile")),
+        (_away("test_training_continues"), _away("test_ring_bypasses"), _away("test_worker_that_freezes")),
     ),
     Row(
         "somebody else sits in a member's place and never answers, or hangs up",
@@ -149,7 +149,7 @@ ROWS = (
         (
             "integration/faults/test_strangers.py::test_garbage_and_old_hellos",
             "integration/faults/test_strangers.py::test_what_does_not_belong",
-            _hosts("test_garbage_at_every_port"),
+            _hosts("test_sole_survivor"),
         ),
     ),
     Row(
@@ -171,7 +171,7 @@ ROWS = (
         "by the last lap",
         "no pause",
         "all leave well; a death in the last lap is mended as any other",
-        ("e2e/faults/test_end.py::test_who_has_finished", _moments("test_at_every_message")),
+        ("e2e/faults/test_end_of_run.py::test_run_completes", _moments("test_at_every_message")),
     ),
 )
 

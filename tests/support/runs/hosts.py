@@ -1,14 +1,14 @@
-"""Hosts on a switch, without root: a network namespace a host, joined by a bridge, inside one user namespace.
+"""Emulates hosts without root: each host is a network namespace on a bridge, all inside one user namespace.
 
-Used like this:
+Example:
 
     with Hosts() as hosts:
         a, b = hosts.add("a"), hosts.add("b")
         subprocess.run([*a.wrap, "ping", b.address])
-        hosts.unplug(a)             # silence: nobody gets a reset
+        hosts.unplug(a)             # Packets are dropped, and no peer receives a reset.
 
-Each namespace lives as long as a `cat` that reads from us: when the tests end, however they end, the kernel takes it
-all apart.
+A `cat` process that reads from the test process keeps each namespace alive, so the kernel removes the namespaces
+even if the test process crashes.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from types import TracebackType
 from typing import Self
 
 NETWORK = "10.77.0"
-NOBODY = "02:00:00:00:00:99"
-"""A hardware address that no host has: what is sent there is lost without a word."""
+UNUSED_MAC = "02:00:00:00:00:99"
+"""Packets that are sent to this address are dropped."""
 
 
 class NoHosts(Exception):
-    """This machine gives no namespaces; the text says what was refused."""
+    """A namespace could not be created or configured."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,9 +33,9 @@ class Host:
     """One host.
 
     Attributes:
-        name: also of its port at the switch.
-        address: its IPv4 address.
-        pid: of the process that holds its namespace.
+        name: The name of the host and of its switch port.
+        address: The IPv4 address.
+        pid: The process that keeps the namespace alive.
     """
 
     name: str
@@ -44,12 +44,12 @@ class Host:
 
     @property
     def wrap(self) -> tuple[str, ...]:
-        """What to put before a command so that it runs there."""
+        """The prefix that runs a command on this host."""
         return _enter(self.pid, "-n")
 
 
 class Hosts:
-    """See the module."""
+    """A switch and the hosts that are connected to it. Use it as a context manager."""
 
     def __init__(self) -> None:
         self._held: list[subprocess.Popen[bytes]] = []
@@ -73,7 +73,7 @@ class Hosts:
         self._end()
 
     def _hold(self, wrap: list[str]) -> int:
-        # `cat` answers once it runs, and ends when our end of its pipe is closed
+        # `cat` echoes a line once it is running, and exits when the pipe is closed.
         holder = subprocess.Popen([*wrap, "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         self._held.append(holder)
         assert holder.stdin is not None
@@ -98,19 +98,19 @@ class Hosts:
 
     @property
     def wrap(self) -> tuple[str, ...]:
-        """What to put before a command so that it runs where the switch is."""
+        """The prefix that runs a command in the switch's namespace."""
         return _enter(self._switch, "-n")
 
     def switch(self, *command: str) -> str:
-        """Run a command where the switch is."""
+        """Run a command in the switch's namespace, and return its output."""
         return _run([*self.wrap, *command])
 
     def at(self, host: Host, *command: str) -> str:
-        """Run a command on a host; what it prints."""
+        """Run a command on a host, and return its output."""
         return _run([*host.wrap, *command])
 
     def add(self, name: str) -> Host:
-        """Plug one more host in."""
+        """Create a host and connect it to the switch."""
         pid = self._hold([*_enter(self._switch), "unshare", "-n"])
         host = Host(name, f"{NETWORK}.{len(self.hosts) + 1}", pid)
         self.hosts[name] = host
@@ -123,48 +123,48 @@ class Hosts:
         return host
 
     def unplug(self, host: Host) -> None:
-        """Take a host off the network: whatever is sent to it or by it is lost, and nobody is told."""
+        """Silently drop all packets from and to a host."""
         self.switch("ip", "link", "set", "dev", host.name, "nomaster")
 
     def plug(self, host: Host) -> None:
-        """Put it back, after `unplug` or `split`."""
+        """Reconnect a host after `unplug` or `split`."""
         self.switch("ip", "link", "set", "dev", host.name, "master", "br0")
 
     def split(self, *hosts: Host) -> None:
-        """Put these on a switch of their own: they reach each other and nobody else, until they are plugged back."""
+        """Move hosts to a separate switch, where they can reach only each other."""
         for host in hosts:
             self.switch("ip", "link", "set", "dev", host.name, "master", "br1")
 
     def lose(self, sender: Host, to: Host) -> None:
-        """Lose what one host sends to another; the other direction is left alone."""
-        self.at(sender, "ip", "neigh", "replace", to.address, "lladdr", NOBODY, "dev", "eth0", "nud", "permanent")
+        """Drop the packets from one host to another, but not those in the opposite direction."""
+        self.at(sender, "ip", "neigh", "replace", to.address, "lladdr", UNUSED_MAC, "dev", "eth0", "nud", "permanent")
 
     def deliver(self, sender: Host, to: Host) -> None:
-        """End `lose`."""
+        """Revert `lose`."""
         self.at(sender, "ip", "neigh", "del", to.address, "dev", "eth0")
 
     def cut(self, a: Host, b: Host) -> None:
-        """Lose what two hosts send each other."""
+        """Drop all packets between two hosts."""
         self.lose(a, b)
         self.lose(b, a)
 
     def heal(self, a: Host, b: Host) -> None:
-        """End `cut`."""
+        """Revert `cut`."""
         self.deliver(a, b)
         self.deliver(b, a)
 
     def reset(self, a: Host, b: Host) -> int:
-        """Reset every TCP connection between two hosts; how many there were."""
+        """Reset all TCP connections between two hosts, and return their number."""
         killed = self.at(a, "ss", "-K", "-H", "-t", "-n", "dst", b.address)
         return len(killed.splitlines())
 
     def slow(self, host: Host, rate: str) -> None:
-        """Let a host send no more than so much (`tc`'s words, `2mbit`)."""
+        """Limit a host's outgoing bandwidth. The rate has the format of `tc`, such as `2mbit`."""
         shaped = f"dev eth0 root tbf rate {rate} burst 16k latency 400ms"
         self.at(host, "tc", "qdisc", "replace", *shaped.split())
 
     def fast(self, host: Host) -> None:
-        """End `slow`."""
+        """Revert `slow`."""
         self.at(host, "tc", "qdisc", "del", "dev", "eth0", "root")
 
 

@@ -25,8 +25,9 @@ import psutil
 from support.agents import until
 from support.launchers import Command, Place
 from support.runs.step_notes import SCRIPT, STEPS_AN_EPOCH, Notes, Step, calm
-from support.runs.trainings import PACE
 
+PACE = 0.02
+"""The script sleeps this many seconds per micro-batch until `Job.go` is called."""
 PATIENCE = 120.0
 """A deadline against a hang, on however busy a machine."""
 

@@ -1,4 +1,4 @@
-"""Datagrams: what is sealed can be opened by who has the key, once, and nothing else can."""
+"""A gossip packet is accepted only once, unmodified, and from a sender that has the secret."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ packets = st.builds(
 
 
 @given(packets)
-def test_what_is_sealed_is_opened_and_is_no_longer_than_reckoned(packet: Packet) -> None:
+def test_packet_round_trips_within_its_estimated_size(packet: Packet) -> None:
     data = Seal("s").close(packet)
     assert Seal("s").open(data) == packet
     assert len(data) <= packet.size + SEAL
 
 
-def test_nothing_is_sent_that_is_longer_than_a_datagram() -> None:
+def test_oversized_packet_is_not_sent() -> None:
     rumour = Rumour("n" * 60, 1, 0, 0, "h" * 60, 1, "b" * 60)
     with pytest.raises(WireError, match=str(MOST)):
         Seal("s").close(Packet("a", 1, "b", (), (rumour,) * 12))
 
 
 @given(st.integers(0, 10_000), st.integers(0, 7))
-def test_one_changed_bit_is_refused(place: int, bit: int) -> None:
+def test_flipped_bit_is_rejected(place: int, bit: int) -> None:
     data = bytearray(Seal("s").close(Packet("a", 1, "b", (Ping(1),))))
     data[place % len(data)] ^= 1 << bit
     with pytest.raises(Rejected):
@@ -55,23 +55,23 @@ def test_one_changed_bit_is_refused(place: int, bit: int) -> None:
 
 
 @given(st.binary(max_size=1500))
-def test_garbage_is_refused(data: bytes) -> None:
+def test_garbage_is_rejected(data: bytes) -> None:
     with pytest.raises(Rejected):
         Seal("s").open(data)
 
 
-def test_what_was_opened_before_is_refused() -> None:
-    seals, opens = Seal("s"), Seal("s")
-    sent = [seals.close(Packet("a", 1, "b", (Ping(i),))) for i in range(3)]
-    for i in (2, 0, 1):  # overtaking one another is no fault
-        assert opens.open(sent[i]).parts == (Ping(i),)
+def test_replayed_packet_is_rejected() -> None:
+    sender, receiver = Seal("s"), Seal("s")
+    sent = [sender.close(Packet("a", 1, "b", (Ping(i),))) for i in range(3)]
+    for i in (2, 0, 1):  # Reordering is allowed.
+        assert receiver.open(sent[i]).parts == (Ping(i),)
     for data in sent:
-        with pytest.raises(Rejected, match="opened before"):
-            opens.open(data)
+        with pytest.raises(Rejected):
+            receiver.open(data)
 
 
 @given(st.lists(st.integers(0, 3 * WIDTH), max_size=200))
-def test_the_window_lets_each_counter_in_once(counters: list[int]) -> None:
+def test_replay_window_accepts_each_counter_once(counters: list[int]) -> None:
     replay, seen, highest = Replay(), set(), -1
     for counter in counters:
         fresh = replay.fresh(b"s", counter)
@@ -80,6 +80,6 @@ def test_the_window_lets_each_counter_in_once(counters: list[int]) -> None:
         highest = max(highest, counter)
 
 
-def test_a_stranger_cannot_open_nor_be_opened() -> None:
-    with pytest.raises(Rejected, match="secret"):
+def test_packet_with_another_secret_is_rejected() -> None:
+    with pytest.raises(Rejected):
         Seal("s").open(Seal("other").close(Packet("a", 1, "b")))

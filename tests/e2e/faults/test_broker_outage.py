@@ -1,0 +1,164 @@
+"""Outages of the broker in a job on four hosts. All tests share the job, and the last one verifies its steps."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+import time
+from collections.abc import Iterator
+
+import psutil
+import pytest
+
+from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job, send_signal
+
+pytestmark = pytest.mark.timeout(600)
+
+LONG_OUTAGE_STEPS = 40
+"""These steps take at least 8 s, which exceeds the timeouts of the failure detector."""
+SHORT_OUTAGE_SECONDS = 3.0
+"""The duration of an outage during which the ring cannot make progress. The outcome must not depend on it."""
+
+
+@pytest.fixture(scope="module")
+def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
+    with multi_host_job(tmp_path_factory.mktemp("job"), "abcd", "--last-call=120") as job:
+        # The path between a and b has little bandwidth until training starts. Only TCP is limited, so that the round
+        # trips of gossip do not reveal it.
+        for sender, receiver in ("ab", "ba"):
+            match = f"match ip dst {job.host(receiver).address} match ip protocol 6 0xff"
+            for arguments in (
+                "qdisc add dev eth0 root handle 1: htb",
+                "class add dev eth0 parent 1: classid 1:1 htb rate 4mbit",
+                f"filter add dev eth0 parent 1: u32 {match} flowid 1:1",
+            ):
+                job.hosts.at(job.host(sender), "tc", *arguments.split())
+        job.start()
+        job.wait_until_training()
+        for node in "ab":
+            job.hosts.fast(job.host(node))
+        yield job
+
+
+@contextlib.contextmanager
+def broker_killed(job: MultiHostJob) -> Iterator[None]:
+    """Kill the broker, and freeze its supervisor to delay the restart."""
+    (broker,) = job.pids(CONTROL_PLANE, "nats-server")
+    supervisor = psutil.Process(broker).ppid()
+    send_signal(signal.SIGSTOP, supervisor)
+    send_signal(signal.SIGKILL, broker)
+    try:
+        yield
+    finally:
+        send_signal(signal.SIGCONT, supervisor)
+
+
+@contextlib.contextmanager
+def broker_frozen(job: MultiHostJob) -> Iterator[None]:
+    """Freeze the broker, so that its connections stay open but it does not reply."""
+    (broker,) = job.pids(CONTROL_PLANE, "nats-server")
+    send_signal(signal.SIGSTOP, broker)
+    try:
+        yield
+    finally:
+        send_signal(signal.SIGCONT, broker)
+
+
+@contextlib.contextmanager
+def control_plane_unplugged(job: MultiHostJob) -> Iterator[None]:
+    """Disconnect the host. The services keep their broker, but receive no heartbeats."""
+    job.hosts.unplug(job.host(CONTROL_PLANE))
+    try:
+        yield
+    finally:
+        job.hosts.plug(job.host(CONTROL_PLANE))
+
+
+@contextlib.contextmanager
+def control_plane_killed(job: MultiHostJob) -> Iterator[None]:
+    """Kill the broker, the services and their supervisor, and run `reknit up` again afterwards."""
+    send_signal(signal.SIGKILL, *job.pids(CONTROL_PLANE))
+    try:
+        job.wait_for(lambda: not job.pids(CONTROL_PLANE), "the control plane has exited")
+        yield
+    finally:
+        job.start_control_plane()
+
+
+def test_first_ring_order_avoids_a_path_with_low_bandwidth(job: MultiHostJob) -> None:
+    ring = [member["worker"] for member in job.wait_for_event("world.changed", status="running")["members"]]
+    assert abs(ring.index("a-0") - ring.index("b-0")) == 2, ring
+
+
+def test_training_continues_without_evictions_when_the_control_plane_is_unreachable(job: MultiHostJob) -> None:
+    with job.recovers():
+        with control_plane_unplugged(job):
+            job.wait_for_steps(job.workers, LONG_OUTAGE_STEPS)
+        latest = max(step.step for step in job.steps())
+        job.wait_for(
+            lambda: any(event["last"] > latest for event in job.events("shards.committed")), "new steps in the ledger"
+        )
+        job.wait_for_steps(job.workers, 15)  # Leaves the failure detector time to misbehave.
+
+
+def test_ring_bypasses_workers_that_die_while_the_broker_is_down(job: MultiHostJob) -> None:
+    pids, ring, generation = job.worker_pids(), job.ring(), job.world()["generation"]
+    victims = [ring[0], ring[2]]  # The first worker holds the ledger records that have not been published.
+    with job.recovers(restarted=victims) as since, broker_killed(job):
+        survivors = set(ring)
+        for victim in victims:
+            send_signal(signal.SIGKILL, pids[victim])
+            survivors.remove(victim)
+            job.wait_for_steps(survivors, 5)
+        assert job.generation(time.time()) == generation
+    job.wait_for(lambda: len(job.events("ring.repaired", since, generation=generation)) >= 2, "two repairs")
+    assert {frozenset(event["without"]) for event in job.events("ring.repaired", since)} == {
+        frozenset(victims[:1]),
+        frozenset(victims),
+    }
+
+
+def test_connection_that_is_reset_during_an_outage_is_restored_afterwards(job: MultiHostJob) -> None:
+    neighbors = [job.host(worker) for worker in job.ring()[1:3]]
+    with job.recovers() as since:
+        with broker_frozen(job):
+            assert job.hosts.reset(*neighbors)
+            time.sleep(SHORT_OUTAGE_SECONDS)
+        job.wait_for_recovery(since, job.workers)
+
+
+def test_worker_that_freezes_during_an_outage_is_evicted_afterwards(job: MultiHostJob) -> None:
+    victim = job.ring()[1]
+    pid = job.worker_pids()[victim]
+    with job.recovers(restarted={victim}) as since:
+        try:
+            with control_plane_killed(job):
+                send_signal(signal.SIGSTOP, pid)
+            job.wait_for_recovery(since, job.workers - {victim})
+        finally:
+            send_signal(signal.SIGKILL, pid)  # On a busy machine, the agent may already have replaced the worker.
+
+
+def test_ledger_is_complete_after_the_outages(job: MultiHostJob) -> None:
+    assert job.query("ledger", "verify")["ok"]
+
+
+def test_job_recovers_from_a_worker_failure_after_the_event_log_is_lost(job: MultiHostJob) -> None:
+    pids, world = job.worker_pids(), job.world()
+    with control_plane_killed(job):
+        for path in (job.home(CONTROL_PLANE) / "up" / "broker").iterdir():
+            if path.is_dir():  # The files hold the broker's port and credentials.
+                shutil.rmtree(path)
+        job.wait_for_steps(job.workers, 3)
+    assert job.wait_for_event("world.changed", generation=world["generation"])["members"] == world["members"]
+    with job.recovers(restarted={"d-0"}):
+        job.wait_for_recovery(send_signal(signal.SIGKILL, pids["d-0"]), job.workers - {"d-0"})
+    status = job.query("status")
+    assert status["state"] == "running"
+    assert status["progress"]["committed"] > 0
+    assert not job.query("ledger", "verify", code=1)["ok"], "the ledger must report the lost records"
+
+
+def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:
+    job.assert_bitwise_identical()

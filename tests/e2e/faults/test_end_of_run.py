@@ -1,0 +1,38 @@
+"""Workers that finish at different times do not mistake each other's exit for a failure."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.launchers import Place
+
+SCRIPT = """
+import time
+import torch
+import reknit
+
+data = torch.utils.data.TensorDataset(torch.randn(80, 4), torch.randn(80, 1))
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with reknit.join() as ring:
+    ring.track(model=model, optimizer=optimizer)
+    late_in_loop, late_after_loop = ring.id in ("n-0", "n-1"), ring.id in ("n-0", "n-2")
+    for step in ring.steps(data, micro_batch=1, slots=4, epochs=1, seed=0):
+        for x, y in step:
+            step.backward(torch.nn.functional.mse_loss(model(x), y))
+        optimizer.step()
+        if step.index == 19 and late_in_loop:
+            time.sleep(1)
+if late_after_loop:
+    time.sleep(1)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_run_completes_without_failures_when_workers_finish_late(place: Place) -> None:
+    place.script("train.py", SCRIPT)
+    place.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py", within=200)
+    assert not {row["event"]["kind"] for row in place.json("events")} & {"ring.broken", "worker.failed"}
+    ledger = place.json("ledger", "verify")
+    assert (ledger["ok"], ledger["outcome"], ledger["steps"]) == (True, "completed", 20)
+    place.nothing_left()

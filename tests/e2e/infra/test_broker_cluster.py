@@ -1,0 +1,116 @@
+"""Broker failures in a job on a cluster of three brokers. The tests share the job and run in order."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import signal
+import time
+from collections.abc import Iterator
+
+import psutil
+import pytest
+
+from support.agents import until
+from support.clusters import Cluster
+from support.launchers import Command, Place
+from support.runs.multi_host_job import TIMEOUT, send_signal
+from support.runs.step_notes import SCRIPT, Notes, Step, all_calm, together
+from support.runs.timings import record
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@dataclasses.dataclass
+class ClusterJob:
+    """A job whose nodes `a` and `b` have one worker each."""
+
+    place: Place
+    cluster: Cluster
+    notes: Notes
+    launchers: dict[str, Command]
+
+    def latest_step(self, worker: str) -> Step:
+        return max((step for step in self.notes.read() if step.worker == worker), key=lambda step: step.time)
+
+    def fail(self, *pids: int, leader: bool, workers_afterwards: int) -> None:
+        """Kill a broker and the given processes, wait until training continues, and restart the broker."""
+        asyncio.run(self.cluster.whole())
+        broker = (asyncio.run(self.cluster.leader()) + (0 if leader else 1)) % 3
+        self.cluster.kill(broker)
+        try:
+            send_signal(signal.SIGKILL, *pids)
+            together(self.notes, workers_afterwards, TIMEOUT)
+            until(lambda: asyncio.run(self.cluster.leader()) != broker, "a live leader", TIMEOUT, 0.5)
+            step = self.latest_step("a-0").step
+            until(
+                lambda: self.place.json("status", "--job=t")["progress"]["committed"] > step,
+                "new steps in the event log",
+                TIMEOUT,
+                1.0,
+            )
+        finally:
+            self.cluster.start(broker)
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
+    place = Place(tmp_path_factory.mktemp("job"))
+    place.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
+    place.script("train.py", SCRIPT)
+    notes = Notes(place.folder)
+    with Cluster(tmp_path_factory.mktemp("brokers")) as cluster:
+        asyncio.run(cluster.formed())
+        nats = f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}"
+        flags = (nats, "--ring", "--job=t", "--nnodes=1:2", "--last-call=0", "--checkpoint-every-steps=20")
+        launchers = {}
+        try:
+            for node in "ab":  # The first launcher also runs the services.
+                launchers[node] = place.start("run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1")
+                together(notes, len(launchers), TIMEOUT)
+            yield ClusterJob(place, cluster, notes, launchers)
+        finally:
+            place.clean()
+
+
+def test_membership_is_unchanged_when_the_leader_dies(job: ClusterJob) -> None:
+    generation = job.latest_step("a-0").generation
+    job.fail(leader=True, workers_afterwards=2)
+    assert job.latest_step("a-0").generation == generation
+
+
+def test_worker_is_replaced_when_it_dies_with_a_follower(job: ClusterJob) -> None:
+    survivor, victim = job.latest_step("a-0").pid, job.latest_step("b-0").pid
+    job.fail(victim, leader=False, workers_afterwards=2)
+    assert job.latest_step("a-0").pid == survivor
+    assert job.latest_step("b-0").pid != victim
+
+
+def test_job_resumes_when_all_workers_die_with_the_leader(job: ClusterJob) -> None:
+    until(lambda: job.place.json("checkpoints", "ls", "--job=t"), "a checkpoint", TIMEOUT, 1.0)
+    pids = {job.latest_step(worker).pid for worker in ("a-0", "b-0")}
+    job.fail(*pids, leader=True, workers_afterwards=2)
+    assert not pids & {job.latest_step(worker).pid for worker in ("a-0", "b-0")}
+
+
+def test_training_continues_when_a_node_dies_with_the_leader(job: ClusterJob) -> None:
+    """The surviving node needs a membership change, which has to wait for the election."""
+    launcher = psutil.Process(job.launchers["b"].pid)
+    asyncio.run(job.cluster.whole())
+    before, killed_at = job.latest_step("a-0"), time.time()
+    job.fail(
+        launcher.pid, *(child.pid for child in launcher.children(recursive=True)), leader=True, workers_afterwards=1
+    )
+    assert job.latest_step("a-0").pid == before.pid
+    resumed_at = min(step.time for step in job.notes.read() if step.generation > before.generation)
+    record("leader and a node killed", resumed_at - killed_at)
+
+
+def test_no_step_or_generation_is_lost_or_duplicated(job: ClusterJob) -> None:
+    asyncio.run(job.cluster.whole())
+    generations = [world["generation"] for world in job.place.json("status", "--membership", "--history", "--job=t")]
+    assert generations == list(range(1, len(generations) + 1))
+    assert job.place.json("ledger", "verify", "--job=t")["ok"]
+    job.place.call("stop", "--job=t", within=TIMEOUT)
+    job.launchers["a"].wait(TIMEOUT)
+    all_calm(job.notes, job.place.folder)

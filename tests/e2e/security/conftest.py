@@ -1,1 +1,0 @@
-from support.fixtures.security import broker, keys  # noqa: F401

@@ -1,0 +1,210 @@
+"""Jobs in a secured cluster, as described in docs/security.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from selenium.webdriver.common.by import By
+
+from reknit.security.key_file import key_path, read_key
+from reknit.worker.links import peer_authentication
+from reknit.worker.links.peer_authentication import Hello, Refused
+from reknit.worker.restart import snapshot_transfer
+from support.agents import until
+from support.keys import permission_violations
+from support.launchers import WITHOUT_TORCH, Command, Place
+from support.runs.step_notes import SCRIPT, Notes, all_calm, together
+from support.servers.browser import chromium
+
+pytestmark = pytest.mark.timeout(600)
+TIMEOUT = 150.0  # Only reached if a test fails.
+
+MARK_MAIN_PROCESS = '        if ring.lead:\n            (folder / f"main-{ring.id}").touch()\n'
+STATE_SCRIPT = """
+import pathlib, threading
+import torch, torch.distributed as dist
+import reknit
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256))
+optimizer = torch.optim.Adam(model.parameters())
+torch.manual_seed(1 + rank)
+state = reknit.State(model=model, optimizer=optimizer, loss_sum=0.0, snapshot_every=4)
+for step in state.loop(range(20)):
+    optimizer.zero_grad()
+    loss = model(torch.randn(8, 256)).square().mean()
+    loss.backward()
+    optimizer.step()
+    state.loss_sum += loss.item()  # Differs between ranks, so only a replica can restore it.
+    with open(f"steps-{rank}", "a") as steps:
+        print(step, file=steps)
+    if (rank, step) == (1, 13) and (pause := pathlib.Path("pause")).exists():
+        pause.unlink()
+        threading.Event().wait()
+pathlib.Path(f"result-{rank}").write_text(repr((state.loss_sum, model.module.weight.tolist())))
+dist.destroy_process_group()
+"""
+
+
+def copy_keys(place: Place, *args: str) -> None:
+    """Run `reknit secure`, and copy the key files that it prints to the working directory."""
+    for file in place.call("secure", *args).out:
+        shutil.copy(file, place.folder)
+
+
+def machine(place: Place, name: str) -> dict[str, str]:
+    """Return the environment of a machine that has its own state directory."""
+    return place.env | {"REKNIT_HOME": f"{place.home}-{name}"}
+
+
+def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(place: Place) -> None:
+    notes = Notes(place.folder)
+    place.script("train.py", SCRIPT)
+    place.call("secure", "init")
+    place.call("up")
+    for args in (["lab"], ["rented", "--job=t"], ["reader", "--role=reader", "--job=t"], ["lost"]):
+        copy_keys(place, "node", *args)
+    command = (
+        "--ring",
+        "--job=t",
+        "--nnodes=1:2",
+        "--last-call=120",
+        "--no-lanes",
+        "train.py",
+        ".",
+        "0.1",
+        "100000",
+        "-1",
+    )
+    launchers = [
+        place.start("run", f"--nats={key}.json", f"--node={node}", *command, env=machine(place, node))
+        for node, key in (("a", "lab"), ("b", "rented"))
+    ]
+    together(notes, 2)
+    pids = {step.worker: step.pid for step in notes.read()}
+    history = place.json("status", "--membership", "--history", "--nats=lost.json")
+
+    copy_keys(place, "rotate", "--revoke", "lost")
+    copy_keys(place, "rotate", "--finish")
+    place.call("status", "--nats=lost.json", code=77)
+    for query in ("status --nodes", "status --services", "events", "alerts", "shards ls", "checkpoints ls"):
+        place.call(*query.split(), "--nats=reader.json", env=machine(place, "reader"))
+    assert place.json("status", "--membership", "--history", "--nats=lab.json") == history
+
+    os.kill(pids["b-0"], signal.SIGKILL)
+    until(lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()), "a replacement", TIMEOUT, 0.1)
+    assert {step.pid for step in notes.read() if step.worker == "a-0"} == {pids["a-0"]}
+    assert permission_violations(place.home) == []
+    place.call("stop", "--nats=reader.json", code=77)
+    place.call("stop", "--job=t", "--nats=lab.json")
+    for launcher in launchers:
+        launcher.wait(TIMEOUT)
+    all_calm(notes, place.folder)
+
+
+def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(place: Place) -> None:
+    """The agent's notices to the survivors need the keys, and the broker must accept the survivors' reports."""
+    notes = Notes(place.folder)
+    place.script("train.py", SCRIPT + MARK_MAIN_PROCESS)
+    place.call("secure", "init")
+    flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=3", "--last-call=120")
+    run = place.start("run", *flags, "train.py", ".", "0.1", "30", "-1")
+    together(notes, 3)
+    (broker,) = place.pids("nats-server")
+    os.kill(broker, signal.SIGSTOP)
+    os.kill(next(step.pid for step in notes.read() if step.worker == "n-0"), signal.SIGKILL)
+    assert together(notes, 2) == {"n-1", "n-2"}
+    assert sorted(file.name for file in place.folder.glob("main-*")) == ["main-n-0", "main-n-1"]
+    place.open("go")
+    until(lambda: max(step.step for step in notes.read()) == 239, "the last step", TIMEOUT, 0.1)
+    os.kill(broker, signal.SIGCONT)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert permission_violations(place.home) == []
+    events = [row["event"] for row in place.json("events")]
+    assert [event["without"] for event in events if event["kind"] == "ring.repaired"] == [["n-0"]]
+    assert place.json("ledger", "verify")["steps"] == 240
+    assert [checkpoint["step"] for checkpoint in place.json("checkpoints", "ls")] == [240]
+
+
+def test_restart_mode_needs_trust_network_only_on_several_nodes(place: Place) -> None:
+    place.env |= WITHOUT_TORCH
+    place.script("s.py", "")
+    place.call("secure", "init")
+    several_nodes = ("--nnodes=1:2", "--last-call=0", "--no-python", "true")
+    for flags in (several_nodes, ("--no-encrypt-links", *several_nodes), ("--transport=nccl", "s.py")):
+        assert "--trust-network" in place.call("run", *flags, code=2).shown
+    assert "--nats" in place.call("run", "--nnodes=2", "--rdzv-endpoint=localhost", "s.py", code=2).shown
+    place.call("run", "--no-python", "true")
+
+
+def assert_requires_tls(place: Place, agent: int) -> None:
+    """Check that the agent rejects a snapshot request without TLS on every port, even with the job's secret."""
+    key = read_key(str(key_path(place.home / "secure")))
+    addresses = [one.laddr for one in psutil.Process(agent).net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+    assert addresses
+    hello = Hello("t", snapshot_transfer.PURPOSE, 0, "b", 0, "a")
+    for address in addresses:
+        with socket.create_connection(address, TIMEOUT) as plain, pytest.raises(Refused):
+            peer_authentication.initiate(plain, hello, key.for_job(key.secret, "t"))
+
+
+@pytest.fixture(scope="module")
+def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+    """A completed job with `reknit.State` on two nodes, of which one was lost after step 13 and replaced."""
+    place = Place(tmp_path_factory.mktemp("state"))
+    place.env["OMP_NUM_THREADS"] = "1"
+    place.script("train.py", STATE_SCRIPT)
+    pause = place.script("pause", "")
+
+    def start(node: str) -> Command:
+        return place.start("run", "--job=t", "--nnodes=2", "--trust-network", f"--node={node}", "train.py")
+
+    try:
+        place.call("secure", "init")
+        first = start("a")
+        (agent, *_) = until(lambda: place.pids("reknit.worker.agent"), "the first agent", TIMEOUT, 0.1)
+        second = start("b")
+        until(lambda: not pause.exists(), "step 13", TIMEOUT, 0.1)
+        assert_requires_tls(place, agent)
+        second.signal(signal.SIGKILL)
+        for launcher in (start("c"), first):
+            assert launcher.wait(TIMEOUT) == 0, launcher.shown
+        yield place
+    finally:
+        place.clean()
+
+
+def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(state_job: Place, tmp_path: Path) -> None:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    subprocess.run([*torchrun, state_job.folder / "train.py"], cwd=tmp_path, env=state_job.env, check=True)
+    for rank in range(2):
+        identical = (state_job.folder / f"result-{rank}").read_text() == (tmp_path / f"result-{rank}").read_text()
+        assert identical, f"rank {rank} differs from torchrun"
+    # The job had no checkpoint, so without the replica it would have started again at step 0.
+    steps = (state_job.folder / "steps-1").read_text().split()
+    assert (steps.count("0"), steps.count("13")) == (1, 2)
+    assert permission_violations(state_job.home) == []
+
+
+def test_dashboard_asks_for_the_token(state_job: Place) -> None:
+    dashboard = state_job.start("page")
+    dashboard.until("http://")
+    token = Path(until(lambda: re.search(r"/\S+token", dashboard.shown), "the token file")[0]).read_text()
+    with chromium() as browser:
+        browser.get(dashboard.out[0])
+        until(lambda: browser.find_elements(By.NAME, "token"), "the token field", TIMEOUT, 0.1)
+        assert "completed" not in browser.title
+        browser.find_element(By.NAME, "token").send_keys(token)
+        until(lambda: "completed" in browser.title, "the job's state", TIMEOUT, 0.1)

@@ -1,0 +1,252 @@
+"""A ring mode job with one worker per host and the control plane on a separate host.
+
+Each host is a network namespace (see `hosts.py`). Each worker logs a digest of its state after every step (see
+`step_notes.py`), so a wrong bit shows in the step that caused it, even if the run never finishes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import Any, TypeVar
+
+import psutil
+import pytest
+
+from reknit.security import authority
+from support.agents import until
+from support.launchers import Command, Place
+from support.runs.hosts import Host, Hosts, NoHosts
+from support.runs.step_notes import SCRIPT, Notes, Step, all_calm
+
+T = TypeVar("T")
+Event = dict[str, Any]
+
+CONTROL_PLANE = "plane"
+JOB = "t"
+TIMEOUT = 150.0  # Only reached if a test fails.
+MICRO_BATCH_SECONDS = 0.1
+"""The script sleeps this long per micro-batch, so that faults hit in mid-step and the job needs little CPU time."""
+
+
+@contextlib.contextmanager
+def network() -> Iterator[Hosts]:
+    """Create an empty network, or skip the test if this machine does not allow namespaces."""
+    with contextlib.ExitStack() as stack:
+        try:
+            hosts = stack.enter_context(Hosts())
+        except NoHosts as error:
+            pytest.skip(str(error))
+        yield hosts
+
+
+@contextlib.contextmanager
+def multi_host_job(folder: Path, nodes: str, *flags: str) -> Iterator[MultiHostJob]:
+    """Yield a job that has not started yet, with one node per letter of ``nodes``, and kill it afterwards."""
+    with network() as hosts:
+        place = Place(folder)
+        try:
+            yield MultiHostJob(place, hosts, nodes, flags)
+        finally:
+            place.clean()
+
+
+def send_signal(number: int, *pids: int) -> float:
+    """Signal several processes, children before their parents, and return the time just before."""
+    now = time.time()
+    for pid in sorted(pids, reverse=True):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+    return now
+
+
+class MultiHostJob:
+    """Starts the job's processes, and observes its steps and events. All times are those of `time.time`."""
+
+    def __init__(self, place: Place, hosts: Hosts, nodes: Collection[str], flags: tuple[str, ...]) -> None:
+        self.place, self.hosts = place, hosts
+        self.nodes = list(nodes)
+        self.workers = {f"{node}-0" for node in nodes}
+        self.launchers: dict[str, Command] = {}
+        self._flags = flags
+        self._follower: Command | None = None
+        self._events: list[Event] = []
+        self._notes = Notes(place.folder / "steps")
+        (place.folder / "steps").mkdir()
+        place.script("train.py", SCRIPT)
+        place.script("secret", "test secret").chmod(0o600)
+        for name in (CONTROL_PLANE, *nodes):
+            hosts.add(name)
+            self.home(name).mkdir(parents=True)
+
+    # Processes
+
+    def host(self, name: str) -> Host:
+        """Return the host of a node or worker."""
+        return self.hosts.hosts[name.partition("-")[0]]
+
+    def home(self, host: str) -> Path:
+        return self.place.home / host
+
+    def start(self) -> None:
+        """Start the control plane and all nodes, without waiting for the first step."""
+        self.start_control_plane()
+        for node in self.nodes:
+            self.start_node(node)
+
+    def start_control_plane(self) -> None:
+        """Start the broker and the services. After a restart, the broker uses its previous port."""
+        ready = self.home(CONTROL_PLANE) / "up" / "up.json"
+        ready.unlink(missing_ok=True)
+        if os.environ.get("REKNIT_TEST_SECURED"):
+            authority.create(self.home(CONTROL_PLANE) / "secure")
+        self._command(CONTROL_PLANE, "up", "--foreground", "--host", self.host(CONTROL_PLANE).address)
+        until(ready.exists, "the control plane", TIMEOUT)
+
+    def start_node(self, node: str) -> None:
+        endpoint = self.home(CONTROL_PLANE) / "up" / "endpoint.json"
+        flags = (f"--job={JOB}", f"--node={node}", f"--nnodes=1:{len(self.nodes)}", f"--nats={endpoint}", *self._flags)
+        script = ("train.py", "steps", str(MICRO_BATCH_SECONDS), "100000", "-1")
+        self.launchers[node] = self._command(node, "run", "--ring", "--secret-file=secret", *flags, *script)
+
+    def query(self, *args: str, code: int = 0) -> Any:
+        """Run a `reknit` command on the control plane's host, and return its JSON output."""
+        command = self._command(CONTROL_PLANE, *args, "--job", JOB, "--json")
+        assert command.wait(TIMEOUT) == code, command.shown
+        return json.loads("\n".join(command.out))
+
+    def _command(self, host: str, *args: str) -> Command:
+        env = self.place.env | {"REKNIT_HOME": str(self.home(host)), "OMP_NUM_THREADS": "1"}
+        return self.place.start(*args, env=env, wrap=self.host(host).wrap)
+
+    def pids(self, host: str, containing: str = "") -> list[int]:
+        """Return the live processes of a host whose command lines contain the given text."""
+        found = []
+        for pid in self.place.pids(containing):
+            with contextlib.suppress(psutil.Error):
+                if psutil.Process(pid).environ().get("REKNIT_HOME") == str(self.home(host)):
+                    found.append(pid)
+        return found
+
+    def worker_pids(self) -> dict[str, int]:
+        """Return the process that completed each worker's latest step."""
+        return {worker: step.pid for worker, step in self._latest_steps().items()}
+
+    # Steps and events
+
+    def steps(self, since: float = 0.0) -> list[Step]:
+        return [step for step in self._notes.read() if step.time > since]
+
+    def _latest_steps(self) -> dict[str, Step]:
+        return {step.worker: step for step in sorted(self.steps(), key=lambda step: step.time)}
+
+    def generation(self, at: float) -> int:
+        """Return the latest generation that had completed a step at the given time."""
+        return max((step.generation for step in self.steps() if step.time <= at), default=0)
+
+    def events(self, kind: str, since: float = 0.0, **fields: object) -> list[Event]:
+        """Return the matching events that have been received so far."""
+        if self._follower is None or self._follower.process.poll() is not None:
+            # The command exits if the job does not exist yet, and some tests kill it with the control plane.
+            self._follower = self._command(CONTROL_PLANE, "events", "--job", JOB, "--follow", "--json")
+            self._events = []
+        for row in map(json.loads, self._follower.out[len(self._events) :]):
+            self._events.append(row["event"] | {"at": row["time"]})
+        wanted = (fields | {"kind": kind}).items()
+        return [event for event in self._events if event["at"] > since and wanted <= event.items()]
+
+    def world(self) -> Event:
+        """Return the latest running membership. It is at least as recent as the latest completed step."""
+        generation = self.generation(time.time())
+        return self.wait_for(
+            lambda: [w for w in self.events("world.changed", status="running") if w["generation"] >= generation],
+            f"generation {generation}",
+        )[-1]
+
+    def ring(self) -> list[str]:
+        """Return the workers in ring order."""
+        return [member["worker"] for member in self.world()["members"]]
+
+    def incarnations(self) -> dict[str, int]:
+        return {member["worker"]: member["incarnation"] for member in self.world()["members"]}
+
+    def evicted(self, since: float) -> set[str]:
+        self.world()  # Waits for the events to catch up with the steps.
+        return {worker for world in self.events("world.changed", since) for worker in world["removed"]}
+
+    # Waiting
+
+    def wait_for(self, condition: Callable[[], T | None], what: str) -> T:
+        """Poll until the condition holds, and return its value. A timeout reports the state of the job."""
+        try:
+            return until(condition, what, TIMEOUT, 0.1)
+        except AssertionError as error:
+            steps = [f"{step}, {time.time() - step.time:.0f} s ago" for step in self._latest_steps().values()]
+            worlds = [f"{w['generation']} {w['status']}: {w['reason']}" for w in self.events("world.changed")[-8:]]
+            output = [f"{node}: {line}" for node, launcher in self.launchers.items() for line in launcher.err[-15:]]
+            raise AssertionError("\n".join([str(error), *steps, *worlds, *output])) from None
+
+    def wait_for_event(self, kind: str, since: float = 0.0, **fields: object) -> Event:
+        return self.wait_for(lambda: self.events(kind, since, **fields), f"{kind} with {fields}")[0]
+
+    def wait_until_training(self, workers: Collection[str] | None = None) -> None:
+        """Wait until exactly these workers, by default all, are members and have each computed part of a new step."""
+        since, wanted = time.time(), set(workers or self.workers)
+
+        def training() -> bool:
+            worlds = self.events("world.changed", status="running")
+            if not worlds or {member["worker"] for member in worlds[-1]["members"]} != wanted:
+                return False
+            return {
+                s.worker for s in self.steps(since) if s.slots and s.generation == worlds[-1]["generation"]
+            } == wanted
+
+        self.wait_for(self.steps, "the first step")  # Avoids restarting `reknit events` while the nodes start.
+        self.wait_for(training, f"{sorted(wanted)} train together")
+
+    def wait_for_steps(self, workers: Collection[str], count: int) -> None:
+        """Wait until each of the workers has completed ``count`` more steps. This does not need the broker."""
+        since = time.time()
+        self.wait_for(
+            lambda: all(sum(step.worker == worker for step in self.steps(since)) >= count for worker in workers),
+            f"{count} more steps of {sorted(workers)}",
+        )
+
+    def wait_for_recovery(self, fault_at: float, workers: Collection[str]) -> float:
+        """Wait until each of the workers has completed a step in a new generation, and return the time this took."""
+        before = self.generation(fault_at)
+
+        def first_steps() -> list[float]:
+            steps = [step for step in self.steps(fault_at) if step.generation > before]
+            times = [min((step.time for step in steps if step.worker == worker), default=0.0) for worker in workers]
+            return times if all(times) else []
+
+        return max(self.wait_for(first_steps, f"steps of {sorted(workers)} after generation {before}")) - fault_at
+
+    # Assertions
+
+    @contextlib.contextmanager
+    def recovers(self, *, evicted: Collection[str] = (), restarted: Collection[str] = ()) -> Iterator[float]:
+        """Check the outcome of a fault that the body injects and then reverts. Yields the start time.
+
+        All workers must train together afterwards. Exactly the workers in ``restarted`` must be new processes, and
+        exactly those and the workers in ``evicted`` must have been removed in between.
+        """
+        pids, incarnations, since = self.worker_pids(), self.incarnations(), time.time()
+        yield since
+        self.wait_until_training()
+        removed = {*evicted, *restarted}
+        assert self.evicted(since) == removed
+        assert {worker for worker, pid in self.worker_pids().items() if pid != pids[worker]} == set(restarted)
+        assert all(self.incarnations()[worker] > incarnations[worker] for worker in removed)
+
+    def assert_bitwise_identical(self) -> None:
+        """Stop the job, and compare the state after every step with that of a single process without failures."""
+        self._command(CONTROL_PLANE, "stop", "--job", JOB).wait(TIMEOUT)
+        for launcher in self.launchers.values():
+            launcher.wait(TIMEOUT)
+        all_calm(self._notes, self.place.folder)
