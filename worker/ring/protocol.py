@@ -314,6 +314,14 @@ class RingProtocol:
         """Whether the training thread has valid weights for the step in progress."""
         return self.training_step == self.step and not self.syncing
 
+    @property
+    def can_serve_catch_up(self) -> bool:
+        """Whether this worker may stream results to a joining worker.
+
+        A worker that is catching up itself may not, because two such workers could wait for each other forever.
+        """
+        return self.has_state and not (self.syncing or self.catching_up or self.closed)
+
     def weights_digest(self) -> int | None:
         """Return the digest of the weights for the step in progress, 0 if they are not compared, or None if pending."""
         if not self.weights.enabled:

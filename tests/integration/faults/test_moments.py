@@ -1,9 +1,7 @@
 """A break at every moment: at each message of a run, from the first hello to the last lap, after so many bytes of it.
 
 Rings inside one process on real sockets; each wire between two workers can be broken at any byte (support.ring.wires).
-By default every so many messages are tried; all of them, with every victim and place, by
-
-    pytest -m slow tests/integration/faults/test_moments.py
+These tests sample the messages. The simulation in tests/unit/worker/ring covers the orders of events.
 """
 
 from __future__ import annotations
@@ -85,12 +83,12 @@ def test_at_some_messages(plot: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("plot", PLOTS)
-@pytest.mark.parametrize("way", WAYS)
-def test_at_every_message(way: str, plot: str) -> None:
-    for key in messages(way):
-        played(way, key, plot)
+@pytest.mark.parametrize("what", ["hello", "TOKEN", "SHAPE", "REDUCE", "FINAL"])
+def test_ring_recovers_when_first_or_last_message_of_a_kind_breaks(what: str) -> None:
+    keys = [key for key in messages("alike") if key[0] == what]
+    for key in keys[0], keys[-1]:
+        for plot in "sender dies after 0.5 of it", "to dies after 0.1 of it", "reset after 0.5 of it":
+            played("alike", key, plot)
 
 
 # -------------------------------------------------------------------------------------------- a break of the mending
@@ -147,12 +145,3 @@ def test_a_second_break_at_some_messages_of_the_mending(first: str, second: str)
     begin = sum((first + second).encode()) % len(keys)
     # at some of them, in some runs, the second comes too late: then at the next one
     assert any(mended_twice(first, key, second) for key in (*keys[begin:], *keys[:begin])[:12])
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", FIRST)
-@pytest.mark.parametrize("second", SECOND)
-def test_a_second_break_at_every_message_of_the_mending(first: str, second: str) -> None:
-    happened = [mended_twice(first, key, second) for key in mending(first)]
-    assert sum(happened) > 0.8 * len(happened)

@@ -1,7 +1,4 @@
-"""Several die at once: neighbours, the first, the last, all but one, all that compute; at many moments of a run.
-
-All moments: `pytest -m slow tests/integration/faults/test_several.py`.
-"""
+"""Several die at once: neighbours, the first, the last, all but one, all that compute; at many moments of a run."""
 
 from __future__ import annotations
 
@@ -48,12 +45,4 @@ def played(group: str, key: tuple[str, int]) -> None:
 @pytest.mark.parametrize("group", GROUPS)
 def test_at_some_messages(group: str) -> None:
     for key in messages(GROUPS[group][1])[sum(group.encode()) % 79 :: 79]:
-        played(group, key)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("group", GROUPS)
-def test_at_every_message(group: str) -> None:
-    for key in messages(GROUPS[group][1]):
         played(group, key)

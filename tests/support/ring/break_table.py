@@ -44,7 +44,11 @@ ROWS = (
         "its agent, 0.5 ms; a reset, a few ms",
         "0.1 to 0.3 s",
         "the others finish the step in flight with its slots; it is started anew and caught up before it comes in",
-        (_moments("test_at_some_messages"), _moments("test_at_every_message"), _hosts("test_sole_survivor")),
+        (
+            _moments("test_at_some_messages"),
+            _moments("test_ring_recovers_when_first_or_last"),
+            _hosts("test_sole_survivor"),
+        ),
     ),
     Row(
         "several die at once: neighbours, the first, the last, all but one, all that compute",
@@ -73,7 +77,7 @@ ROWS = (
         "0.1 to 0.4 s; silence: as below",
         "another world; the mending begins anew and keeps what was computed",
         (
-            _moments("test_a_second_break_at_every_message_of_the_mending"),
+            _moments("test_a_second_break_at_some_messages_of_the_mending"),
             _hosts("test_worker_is_killed_during_recovery"),
         ),
     ),
@@ -157,7 +161,7 @@ ROWS = (
         "by the frame's checks, else by the result chain; in a hello, after 10 s",
         "as a reset",
         "the link is made anew; a result that arrived other than it was sent is sent again or learned anew",
-        (_moments("test_at_some_messages"), _moments("test_at_every_message")),
+        (_moments("test_at_some_messages"), _moments("test_ring_recovers_when_first_or_last")),
     ),
     Row(
         "a message is held back until the ring was made anew",
@@ -171,7 +175,7 @@ ROWS = (
         "by the last lap",
         "no pause",
         "all leave well; a death in the last lap is mended as any other",
-        ("e2e/faults/test_end_of_run.py::test_run_completes", _moments("test_at_every_message")),
+        ("e2e/faults/test_end_of_run.py::test_run_completes", _moments("test_ring_recovers_when_first_or_last")),
     ),
 )
 

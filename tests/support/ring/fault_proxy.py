@@ -54,7 +54,7 @@ class Meddler:
             self._server.shutdown(socket.SHUT_RDWR)
         self._server.close()
         self._threads[0].join(10)
-        self.chunks()
+        self.cut()
         for thread in self._threads:
             thread.join(10)
         for sock in self._socks:

@@ -58,12 +58,7 @@ class CatchUpClient:
         limit: Limits the results that wait to be applied. By default it depends on the free memory at each restart.
     """
 
-    def __init__(
-        self,
-        driver: RingDriver,
-        *,
-        limit: BacklogLimit | None = None,
-    ) -> None:
+    def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
         self._driver = driver
         self._given_limit = limit
         self._limit = limit or BacklogLimit(0)

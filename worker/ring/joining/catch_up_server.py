@@ -275,7 +275,7 @@ class _Stream:
         """Choose the first step of the stream, and queue the stored results from that step on."""
         driver = self._driver
         with driver.lock:
-            if driver.state.closed or driver.state.syncing or not driver.state.has_state or self._termination:
+            if not driver.state.can_serve_catch_up or self._termination:
                 raise peer_connection.Broken("no state here")
             latest = driver.state.step - 1
             self._next, chain = latest + 1, driver.state.chain

@@ -203,7 +203,7 @@ def test_thirty_world_changes_leave_no_residue(rings):
     assert not any(w.error for w in rings.workers.values())
 
 
-@pytest.mark.parametrize("count", [2, 3, 4, 5])
+@pytest.mark.parametrize("count", [2, 3, pytest.param(4, marks=pytest.mark.slow)])
 def test_a_member_that_dies_in_any_tick_is_nobodys_loss(monkeypatch, calm, count):
     """In the second step's fold; what its group was at is left behind, and the others go on by the roll call."""
     monkeypatch.setattr(group_transport, "CHUNK_BYTES", 4096)

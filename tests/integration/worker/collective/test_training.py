@@ -46,7 +46,7 @@ def check(results: dict[str, Any], expected: dict[str, Any], whole: tuple[str, .
         assert sorted(results[worker]["trail"]) == sorted(expected["trail"]), worker
 
 
-@pytest.mark.parametrize("count", [2, 3, 4])
+@pytest.mark.parametrize("count", [3, *(pytest.param(count, marks=pytest.mark.slow) for count in (2, 4))])
 def test_any_number_of_workers(calm: dict[str, Any], crew: Crew, count: int) -> None:
     names = tuple(f"w{n}" for n in range(count))
     crew.start(*names)
@@ -55,6 +55,7 @@ def test_any_number_of_workers(calm: dict[str, Any], crew: Crew, count: int) -> 
 
 
 @pytest.mark.parametrize("case", ["amp", "odd"])
+@pytest.mark.slow
 def test_infinities_and_odd_tensors(calm: dict[str, Any], crew: Crew, case: str) -> None:
     """A scaler that overflows: Inf and NaN arrive as such and are told by name; doubles, complex, half, integers."""
     names = ("w0", "w1", "w2")
@@ -80,6 +81,7 @@ def test_a_death_and_a_joiner(calm: dict[str, Any], crew: Crew) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_kills_at_swept_moments(calm: dict[str, Any], crew: Crew, seed: int) -> None:
     rng = random.Random(seed)
     names = ["w0", "w1", "w2", "w3"]

@@ -70,8 +70,8 @@ def test_a_replacement_is_not_the_lead_because_the_dead_one_was(rings: Rings) ->
     rings.world("abcd")
     rings.finish("abcd")
     replacement, survivor = (rings.workers[name].driver for name in "ab")
-    replacement.incarnation += 1
-    survivor.without = ("a",)
+    replacement.state.incarnation += 1
+    survivor.state.bypassed = ("a",)
     for driver in (replacement, survivor):
         hearing = JobEventListener(driver, SimpleNamespace(on_world=lambda *_: None), None, None)
         hearing.on_event(SimpleNamespace(event=rings.newest, trace=""))

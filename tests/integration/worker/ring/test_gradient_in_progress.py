@@ -23,8 +23,8 @@ EARLY = 4 * FLOATS // SIZE
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
-    cut = Shape.pieces
-    monkeypatch.setattr(Shape, "pieces", lambda self, size=SIZE: cut(self, size))
+    cut = Shape.chunks
+    monkeypatch.setattr(Shape, "chunks", lambda self, size=SIZE: cut(self, size))
 
 
 @pytest.fixture

@@ -32,6 +32,7 @@ def commit(crew: Crew, checkpoint: str) -> None:
 
 
 @pytest.mark.parametrize("learns", [True, False], ids=["it was learning", "it still has an old state"])
+@pytest.mark.slow
 def test_the_run_goes_on_from_the_newest_checkpoint(endpoint: Endpoint, tmp_path: Path, *, learns: bool) -> None:
     with Crew(endpoint, tmp_path, SCRIPT, case=CASE, checkpoints=True) as crew:
         crew.start("w0", "w1", hold={"w0": (SAVED + 2, 0), "w1": (2, 0)})

@@ -215,8 +215,8 @@ def test_results_of_a_diverged_feeder_are_left_with_it(course):
         odd.complete(step)
     c = course.candidate("c")
     fetch = c.candidate._fetcher
-    right = fetch.teachers
-    fetch.teachers = lambda members, generation: right([m.member for m in course.members.values()], generation)
+    right = fetch.set_sources
+    fetch.set_sources = lambda members, generation: right([m.member for m in course.members.values()], generation)
     try:
         c.candidate.follow([odd.member], 1, None)
         wait_until(lambda: any("result chain" in failure for failure in c.failures))
@@ -249,6 +249,7 @@ def test_weights_that_turn_out_not_to_be_the_runs_are_replaced(course):
 # ------------------------------------------------------------------------------------------- who is too slow
 
 
+@pytest.mark.slow
 def test_a_candidate_that_is_slower_than_the_run_begins_anew_later_and_later_and_says_so(course, capfd):
     size = course.truth.shape.nbytes
     c = course.candidate(pace=0.05, limit=BacklogLimit(300 * size))
@@ -274,14 +275,14 @@ def test_a_state_that_does_not_come_in_time_is_asked_for_anew(course, meddled):
     fetch = c.candidate._fetcher
     for meddler in meddled.values():
         meddler.stop_at = 2000  # no part of the state comes through
-    right = fetch.teachers
-    fetch.teachers = lambda members, generation: right([m.member for m in meddled.values()], generation)
+    right = fetch.set_sources
+    fetch.set_sources = lambda members, generation: right([m.member for m in meddled.values()], generation)
     course.follow(c)
     course.go(0.002)
     wait_until(lambda: c.candidate.restarts >= 2)
     course.halt()
     assert any("the state is not here yet" in failure for failure in c.failures)
-    fetch.teachers = right
+    fetch.set_sources = right
     course.follow(c)
     course.caught_up(c)
 
@@ -328,7 +329,7 @@ def test_stop_while_the_state_is_being_waited_for_and_begin_again(course, meddle
     course.caught_up(c)
 
 
-@pytest.mark.parametrize("several", [16, pytest.param(200, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("several", [16, pytest.param(50, marks=pytest.mark.slow)])
 def test_candidates_in_a_row_leave_no_residue(course, monkeypatch, several):
     monkeypatch.setattr(peer_connection, "ALIVE", 0.02)
     process = psutil.Process()

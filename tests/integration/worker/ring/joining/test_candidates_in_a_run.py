@@ -90,6 +90,7 @@ def test_a_candidate_that_dies_or_freezes_is_not_felt(rings, calm):
     frozen.outcome = "killed"  # not to be closed in good order: its thread sleeps
 
 
+@pytest.mark.slow
 def test_the_ring_breaks_while_a_candidate_learns(rings, calm):
     members = add(rings, "abc")
     slowly(members[2], lambda: rings.generation == 3)
@@ -109,6 +110,7 @@ def test_the_ring_breaks_while_a_candidate_learns(rings, calm):
     assert set(rings.finish([*rest, "d"])) == {calm}
 
 
+@pytest.mark.slow
 def test_a_world_takes_a_candidate_in_before_it_has_caught_up(rings, calm):
     """As when everybody else has been lost but one, or the run is paused: it learns inside the ring then."""
     members = add(rings, "ab")
@@ -136,6 +138,7 @@ def test_who_was_left_out_goes_on_after_its_last_result_without_a_copy(rings, ca
     assert b.driver.state.generation == 3
 
 
+@pytest.mark.slow
 def test_the_last_member_dies_with_candidates_at_its_side(rings, calm):
     """Whoever has followed to the end has the state: nothing is lost."""
     (a,) = add(rings, "a")

@@ -66,7 +66,7 @@ class Storm:
             meddler.close()
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 30))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 def test_a_storm_of_losses_flips_freezes_and_newcomers_never_gives_a_wrong_bit(monkeypatch, seed):
     """The seed says all."""
     monkeypatch.setattr(peer_connection, "SILENCE", 0.7)

@@ -130,7 +130,8 @@ def test_a_feeder_that_is_killed_or_stopped_in_the_middle_of_a_result(processes,
     assert candidate.loads == [0]
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.slow
 def test_a_member_that_is_killed_or_stopped_while_it_sends_the_state(processes, candidate, monkeypatch, number):
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
     for process in processes.values():
@@ -149,6 +150,7 @@ def test_a_member_that_is_killed_or_stopped_while_it_sends_the_state(processes, 
     assert candidate.loads == [1]
 
 
+@pytest.mark.slow
 def test_a_candidate_process_that_is_stopped_delays_nobody_and_is_cut_off(monkeypatch):
     """Its kernel still takes what fits; then its backlog grows, and the member lets go of it."""
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)

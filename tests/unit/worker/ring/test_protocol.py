@@ -1,0 +1,228 @@
+"""Scenario tables for the ring protocol: first for a single machine, then for a simulated cluster."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import reknit.worker
+from reknit.events import CheckpointRequested, Member, RingBroken, RingRepaired, WorldChanged
+from reknit.run.ring_repair_without_broker import Death
+from reknit.worker.collective.flat_layout import Shape
+from reknit.worker.collective.step_agreement import Settled
+from reknit.worker.ring import events as ev
+from reknit.worker.ring import instructions as op
+from reknit.worker.ring import tasks
+from reknit.worker.ring.checkpoint_timing import CheckpointPolicy
+from reknit.worker.ring.protocol import Config, Observations, RingProtocol, Stage
+from reknit.worker.ring.verification import DataQueries
+from support.ring.protocol_cluster import STEPS, Cluster
+
+# -------------------------------------------------------------------------------------------------- A single machine
+
+
+def world(generation: int, names: str, status: str = "running", *, run: str = "run", planned: bool = False) -> ev.Event:
+    members = tuple(Member(worker=name, incarnation=1, node=name, pid=7, address="") for name in names)
+    return ev.MembershipChanged(WorldChanged(generation, run, status, members, planned=planned))
+
+
+def training_worker() -> RingProtocol:
+    """Return worker a of the ring "abc" in generation 2, in the all-reduce of step 0."""
+    config = Config(run="run", worker="a", node="a", slots=6, checkpoints=CheckpointPolicy(enabled=True, grace=30))
+    state = RingProtocol(config, DataQueries(lambda _: 6), Shape(()), incarnation=1, total=10, now=0)
+    state.handle(ev.StateRestored(0, 0), 0)
+    state.handle(world(2, "abc"), 0)
+    assert isinstance(state.next_operation(0), op.Connect)
+    state.handle(ev.Connected(), 0)
+    report = state.next_operation(0).report
+    state.handle(ev.ReportsReceived(tuple(dataclasses.replace(report, worker=name) for name in "abc")), 0)
+    assert isinstance(state.next_operation(0), op.AllReduce)
+    state.handle(ev.StepStarted(0), 0)
+    state.take_effects()
+    return state
+
+
+BROKEN = ev.LinkFailed("previous", "connection reset")
+CANCELLED = ev.OperationCancelled()
+ABORT, REPORT = "AbortLinks", "RingBroken"
+
+TRANSITIONS = {
+    # The events, the effects of interest, the next operation (None: wait), and the next task.
+    "stale generation": ([world(1, "bc")], [], op.AllReduce, tasks.Compute),
+    "repeated generation": ([world(2, "abc")], [], op.AllReduce, tasks.Compute),
+    "generation of another run": ([world(9, "bc", run="other")], [], op.AllReduce, tasks.Compute),
+    "graceful change": ([world(3, "abcd", planned=True)], [], op.AllReduce, tasks.Compute),
+    "abrupt change": ([world(3, "ab"), CANCELLED], [ABORT], op.Connect, tasks.Compute),
+    "unexplained break": ([BROKEN], [REPORT], None, tasks.Compute),
+    "break before a change": ([BROKEN, world(3, "ab")], [REPORT, ABORT], op.Connect, tasks.Compute),
+    "break after a change": ([world(3, "ab"), BROKEN], [ABORT], op.Connect, tasks.Compute),
+    "break during a graceful change": ([world(3, "abcd", planned=True), BROKEN], [], op.Connect, tasks.Compute),
+    "death notice": ([ev.DeathsReported((Death("c", 7, 2),)), BROKEN], [ABORT], op.Connect, tasks.Compute),
+    "stale death notice": ([ev.DeathsReported((Death("c", 7, 1),))], [], op.AllReduce, tasks.Compute),
+    "eviction": ([world(3, "bc"), CANCELLED], [ABORT], None, tasks.Rejoin),
+    "pause": ([world(3, "a", "paused"), CANCELLED], [ABORT], None, tasks.Compute),
+    "end of the run": ([world(3, "", "finished"), CANCELLED], [ABORT], op.Stop, tasks.Leave),
+    "leave request": ([ev.LeaveRequested("drain")], ["WorkerLeaving"], op.AllReduce, tasks.Compute),
+    "copy request": ([ev.CopyRequested(tasks.CopyRequest(0))], [], op.AllReduce, tasks.Copy),
+    "copy request for a later step": ([ev.CopyRequested(tasks.CopyRequest(1))], [], op.AllReduce, tasks.Compute),
+    "close": ([ev.Closed(), CANCELLED], [ABORT], op.Stop, tasks.Compute),
+}
+
+
+@pytest.mark.parametrize("name", TRANSITIONS)
+def test_training_worker_reacts_to_events(name: str) -> None:
+    events, effects, operation, task = TRANSITIONS[name]
+    state = training_worker()
+    for event in events:
+        state.handle(event, 0)
+    emitted = [e.event if isinstance(e, op.Publish) else e for e in state.take_effects() if not isinstance(e, op.Wake)]
+    assert [type(effect).__name__ for effect in emitted] == effects
+    assert type(state.next_operation(0)) is (operation or type(None))
+    assert type(state.next_task(0)) is task
+
+
+def test_stopping_worker_leaves_only_after_the_last_checkpoint_request() -> None:
+    state = training_worker()
+    state.handle(ev.StopRequested(awaits_checkpoint=True), 0)
+    state.handle(ev.LeaveRequested("stop"), 0)
+    assert state.step_requests(Observations(), 1).leaving == set()
+    state.handle(ev.CheckpointEventReceived(CheckpointRequested(checkpoint="last", at_step=0, reason="")), 1)
+    requests = state.step_requests(Observations(), 1)
+    assert (requests.leaving, requests.checkpoint, requests.stopping) == ({"a"}, "last", True)
+
+
+def test_worker_serves_no_catch_up_stream_while_it_catches_up_itself() -> None:
+    state = training_worker()
+    assert state.can_serve_catch_up
+    state.handle(world(3, "bc"), 0)
+    state.handle(CANCELLED, 0)
+    assert state.next_operation(0) is None
+    assert state.next_task(0) == tasks.Rejoin(last_step=-1, has_state=True)
+    assert isinstance(state.next_operation(0), op.StartCatchUp)
+    assert not state.can_serve_catch_up
+
+
+def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
+    """Each unnecessary wakeup costs a context switch in every step."""
+    state = training_worker()
+    state.handle(ev.StepStarted(0), 0)
+    while isinstance(task := state.next_task(0), tasks.Compute):
+        state.handle(ev.SlotComputed(task.step, task.slot, b"", urgent=False), 0)
+    assert state.take_effects() == []
+    state.handle(ev.DigestComputed(0, 1), 0)
+    assert state.take_effects() == [op.Wake()]
+
+
+def test_only_the_protocol_assigns_to_its_state() -> None:
+    assignment = re.compile(r"(driver|shared)\.state\.[\w.]+ [-+|]?= ")
+    sources = Path(reknit.worker.__file__).parent.rglob("*.py")
+    assert [path.name for path in sources if assignment.search(path.read_text())] == []
+
+
+# ----------------------------------------------------------------------------------------------- A simulated cluster
+
+When = Callable[[Cluster], object]
+
+
+def computed(name: str, step: int) -> When:
+    """The worker has computed its slots of this step."""
+    return lambda c: c[name].state.step == step and c[name].state.computed_slots()
+
+
+def committed(name: str, step: int) -> When:
+    return lambda c: c[name].state.step > step
+
+
+def in_stage(name: str, stage: Stage, generation: int = 1) -> When:
+    return lambda c: (c[name].state.stage, c[name].state.generation) == (stage, generation)
+
+
+def report_death(cluster: Cluster, name: str) -> None:
+    cluster.broker_is_up = False
+    cluster.kill(name)
+    for worker in cluster.members:
+        worker.inbox.append(ev.DeathsReported((Death(name, 0, 1),)))
+
+
+def sending_result(name: str, step: int) -> When:
+    """The worker has queued the final message of this step, and the next worker has not received it."""
+    return lambda c: any(
+        isinstance(m[1], Settled) and m[0][0][0] == step
+        for m in c[name].links.outgoing
+        if isinstance(m, tuple) and len(m) == 2
+    )
+
+
+@dataclasses.dataclass
+class Scenario:
+    """Faults in the ring "abcd", in which each worker starts with two slots, and their expected effects."""
+
+    faults: list[tuple[When, Callable[[Cluster, str], None], str]]
+    done: str  # The workers that complete the run.
+    recomputed: set[int]  # The only slots that may be computed twice.
+    resent: bool | None = None  # Whether a result is sent again; None: it depends on the schedule.
+    transfers: str = ""  # The only workers that may load a copy of the state.
+    breaks: bool | None = None  # Whether a broken link is reported; None: it depends on the schedule.
+
+
+KILL, RESET, EVICT, JOIN, DRAIN = Cluster.kill, Cluster.reset_link, Cluster.evict, Cluster.start, Cluster.drain
+SCENARIOS = {
+    "no failure": Scenario([], "abcd", recomputed=set(), resent=False, breaks=False),
+    "failure before a result exists": Scenario([(computed("b", 3), KILL, "b")], "acd", recomputed={2, 3}),
+    "failure after a result exists": Scenario(
+        [(sending_result("a", 3), KILL, "a")], "bcd", recomputed=set(), resent=True
+    ),
+    "failure of the only worker with the result": Scenario(
+        [(sending_result("d", 3), KILL, "d")], "abc", recomputed={6, 7}, resent=False
+    ),
+    "two failures at once": Scenario([(computed("b", 3), KILL, "bc")], "ad", recomputed={2, 3, 4, 5}),
+    "failure of all but one": Scenario([(computed("b", 3), KILL, "abd")], "c", recomputed={0, 1, 2, 3, 6, 7}),
+    "failure while connecting": Scenario(
+        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.CONNECTING, 2), KILL, "c")], "ad", {2, 3, 4, 5}
+    ),
+    "failure during the handshake": Scenario(
+        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.HANDSHAKE, 2), KILL, "c")], "ad", {2, 3, 4, 5}
+    ),
+    "failure of the worker that resends the result": Scenario(
+        [(sending_result("a", 3), KILL, "a"), (in_stage("d", Stage.RESENDING, 2), KILL, "d")], "bc", {0, 1, 6, 7}
+    ),
+    "failure during the final check": Scenario([(in_stage("b", Stage.FINAL_CHECK), KILL, "b")], "acd", set()),
+    "link reset": Scenario([(computed("b", 3), RESET, "b")], "abcd", recomputed=set(), breaks=True),
+    "graceful leave": Scenario([(committed("b", 1), DRAIN, "b")], "acd", set(), resent=False),
+    "join": Scenario([(committed("a", 1), JOIN, "e")], "abcde", set(), transfers="e"),
+    "failure of a joining worker": Scenario(
+        [(committed("a", 1), JOIN, "e"), (lambda c: c["e"].state.catching_up, KILL, "e")],
+        "abcd",
+        recomputed=set(),
+        breaks=False,
+    ),
+    "eviction and return": Scenario([(computed("b", 1), EVICT, "b")], "abcd", {2, 3}, transfers="b"),
+    "stale generation": Scenario(
+        [(computed("b", 1), KILL, "b"), (committed("a", 3), Cluster.redeliver_old_generation, "a")], "acd", {2, 3}
+    ),
+    "failure without the broker": Scenario([(computed("b", 3), report_death, "b")], "acd", {2, 3}),
+}
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_cluster_completes_scenario(name: str) -> None:
+    """The cluster also checks the invariants throughout. Each seed is a different thread schedule."""
+    scenario = SCENARIOS[name]
+    for seed in range(5):
+        cluster = Cluster("abcd", seed)
+        for when, fault, workers in scenario.faults:
+            cluster.run_until(when)
+            fault(cluster, workers)
+        cluster.finish()
+        workers = cluster.workers.values()
+        assert "".join(w.name for w in workers if w.outcome == "done") == scenario.done, cluster
+        assert {w.name for w in workers if w.loads} <= set(scenario.transfers)
+        assert {slot for (_, slot), times in cluster.computations.items() if times > 1} <= scenario.recomputed
+        assert scenario.resent in (None, cluster.resent > 0)
+        assert scenario.breaks in (None, bool(cluster.events(RingBroken)))
+        assert bool(cluster.events(RingRepaired)) != cluster.broker_is_up
+        assert all(w.state.step == STEPS for w in workers if w.outcome == "done")
