@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -99,7 +100,6 @@ def wait_for_steps(run: Command, count: int = 1) -> None:
 
 
 def _wait_for_output(run: Command, condition: Callable[[], bool]) -> None:
-    try:
+    with contextlib.suppress(AssertionError):
         until(lambda: condition() or run.process.poll() is not None, "the script's output", TIMEOUT, every=0.05)
-    finally:
-        assert condition(), run.shown
+    assert condition(), run.shown

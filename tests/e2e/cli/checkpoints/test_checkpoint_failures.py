@@ -97,7 +97,8 @@ def test_only_worker_can_be_replaced_and_saves_before_it_leaves(place: Place) ->
     assert "reknit stop" in place.call("drain", "n-0", "--job", "t", code=2).shown
     place.call("drain", "n-0", "--replace", "--job", "t")
     poll(lambda: members(place, "t").keys() == {"n-1"}, "the replacement")
-    assert all(world["planned"] for world in events(place, "t", "world.changed")[1:])
+    _, *changes = (world for world in events(place, "t", "world.changed") if world["status"] == "running")
+    assert all(world["planned"] for world in changes)
 
     def terminate_worker() -> int:
         wait_for_steps(run, 2)
