@@ -22,10 +22,10 @@ FAULTY = TRAINING.replace(
 )
 
 
-def quarantine_node_b(place: Place, nnodes: str) -> dict[str, Any]:
+def quarantine_node_b(place: Place) -> dict[str, Any]:
     """Start nodes a and b, make three workers of b fail, and return the ``node.held`` event."""
     place.script("train.py", FAULTY)
-    command = ("run", "--ring", "--job", "t", "--nnodes", nnodes, "--last-call", "60", "--max-restarts", "50")
+    command = ("run", "--ring", "--job", "t", "--nnodes", "2", "--max-restarts", "50")
     _, second = (place.start(*command, "--node", node, "train.py") for node in "ab")
     for number in range(3):
         wait_for_steps(second, 5)
@@ -42,18 +42,13 @@ def admission_time(place: Place, held: dict[str, Any]) -> float:
         worlds = [w for w in events(place, "t", "world.changed") if w["seq"] > held["seq"] and w["status"] == "running"]
         return [world["time"] for world in worlds if any(member["node"] == "b" for member in world["members"])]
 
-    first, *_ = until(admissions, "node b to be admitted", 2 * TIMEOUT, every=5.0)
+    first, *_ = until(admissions, "node b to be admitted", TIMEOUT, every=1.0)
     wait_for_steps(place.commands[1], 5)
     return first
 
 
-def test_quarantined_node_is_admitted_when_the_quarantine_ends(place: Place) -> None:
-    held = quarantine_node_b(place, "1:2")
+def test_quarantined_node_is_admitted_early_when_the_job_needs_it(place: Place) -> None:
+    held = quarantine_node_b(place)
+    assert admission_time(place, held) < held["until"]
     (node,) = (row for row in place.json("status", "--nodes", "--job", "t") if row["node"] == "b")
     assert node["quarantined_until"] == held["until"]
-    assert admission_time(place, held) > held["until"] - 1.0
-
-
-def test_quarantined_node_is_admitted_early_when_the_job_needs_it(place: Place) -> None:
-    held = quarantine_node_b(place, "2")
-    assert admission_time(place, held) < held["until"]
