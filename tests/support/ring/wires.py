@@ -240,7 +240,7 @@ class _Crossing:
             head = _exactly(self._caller, frames.HEADER.size)
             header = frames.unpack(head)
             # A payload in shared memory does not follow its header on the wire.
-            data = head if header.driver else head + _exactly(self._caller, header.length)
+            data = head if header.shared else head + _exactly(self._caller, header.length)
             names = (header.kind.name, self._dialer, self._wire.worker, self._called)
             how = self._pass(data, *names, step=header.step, piece=header.piece)
             if how:
