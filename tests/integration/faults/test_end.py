@@ -46,6 +46,6 @@ def test_finished_worker_exits_without_breaking_the_ring(seed: int) -> None:
             time.sleep(0.0005)
         assert {w.outcome for w in workers} == {"done"}
         assert {w.digest for w in workers} == {calm(0, TOTAL)}
-        assert not [e for w in workers for e in w.outlet.events if isinstance(e, RingBroken)]
+        assert not [e for w in workers for e in w.sink.events if isinstance(e, RingBroken)]
     finally:
         rings.close()
