@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from reknit.config.child_process_env import AgentContext, WorkerContext, of_run, to_env
+from reknit.config.child_process_env import AgentContext, RunContext, WorkerContext, matching_fields, to_env
 from reknit.worker.process.liveness_lock import Lifeline
 from reknit.worker.process.script_runner import WorkerSpec
 
@@ -36,7 +36,8 @@ def worker_spec(
 ) -> WorkerSpec:
     """Return the order for a worker."""
     context = WorkerContext(
-        **of_run(mine) | {"endpoint": mine.endpoint.acting_as("worker", mine.job, action.worker)},
+        **matching_fields(RunContext, mine, without=("endpoint",)),
+        endpoint=mine.endpoint.acting_as("worker", mine.job, action.worker),
         worker=action.worker,
         incarnation=incarnation,
         attempt=action.attempt,

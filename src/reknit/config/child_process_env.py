@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -46,7 +47,10 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunContext(msgspec.Struct, frozen=True, kw_only=True):
-    """What an agent and its workers need to know of the run, and of their node."""
+    """The configuration that an agent and its workers receive.
+
+    A field is filled automatically from the field of the same name in `NodeSettings` or `JobSubmitted`.
+    """
 
     endpoint: Endpoint
     job: str
@@ -91,9 +95,13 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     data_copies: int = 2  # nodes that keep each file
 
 
-def of_run(*known: object) -> dict[str, Any]:
-    """What of `RunContext` stands in a submission, in settings or in another context, under the same names."""
-    return {name: getattr(one, name) for one in known for name in RunContext.__struct_fields__ if hasattr(one, name)}
+def matching_fields(target: type[msgspec.Struct], *sources: object, without: Collection[str] = ()) -> dict[str, Any]:
+    """Return the attributes of ``sources`` that have the name of a field of ``target``, as keyword arguments for it.
+
+    Later sources take precedence. ``without`` names the fields that the caller passes itself.
+    """
+    names = [name for name in target.__struct_fields__ if name not in without]
+    return {name: getattr(source, name) for source in sources for name in names if hasattr(source, name)}
 
 
 class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,7 +129,7 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):
-    """What an agent needs to know."""
+    """The configuration of an agent. Its additional fields are filled by name too, but do not reach the workers."""
 
     nproc: int
     script: str

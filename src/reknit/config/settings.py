@@ -3,8 +3,12 @@
 A setting has one name everywhere: `slots` here, the flag `--slots` of `reknit run`, the variable `REKNIT_SLOTS`, and
 `slots = 8` in `reknit.toml`. Settings that torchrun also has are read from its `PET_*` variables too.
 
-To add a flag to `reknit run`, add a field to one of the groups below, and use it in `reknit.launcher.run_spec`. The
-flag, the variable, the TOML key and the row in `reknit config show` are generated from the field.
+To add a flag to `reknit run`, add a field to one of the groups below. The flag, the variable, the TOML key and the row
+in `reknit config show` are generated from it. The value is then copied to every field of the same name:
+
+- `JobSettings` and `CheckpointSettings` are copied to `JobSubmitted` (`events/job.py`), which the services read.
+- `JobSubmitted` and `NodeSettings` are copied to `RunContext` (`config/child_process_env.py`), which agents and workers
+  read.
 """
 
 from __future__ import annotations

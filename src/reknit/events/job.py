@@ -8,7 +8,10 @@ from .common import Event, ListedHost, Mode
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
-    """A run begins. A second one of the same name is accepted only after `job.finished`."""
+    """A run starts. Another submission for the same job is accepted only after `job.finished`.
+
+    A field is filled automatically from the setting of the same name in `JobSettings` or `CheckpointSettings`.
+    """
 
     run: str  # unique id of this run of the job
     script: str

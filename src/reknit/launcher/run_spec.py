@@ -1,8 +1,8 @@
 """Turns the settings of `reknit run` into a description of the run, and validates it before any process starts.
 
-A setting reaches the code that uses it in one of two ways. `order_of` copies the settings of the whole job into the
-`JobSubmitted` event. `agent_program` copies the settings of this node into the `AgentContext`; a field of
-`RunContext` is filled automatically from the node setting or the `JobSubmitted` field of the same name.
+Settings are copied by name: `order_of` copies those of the whole job into the `JobSubmitted` event, and `agent_program`
+copies that event and the settings of this node into the `AgentContext`. A new setting needs code here only if its value
+must be converted or combined with other settings.
 """
 
 from __future__ import annotations
@@ -41,6 +41,17 @@ _WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
 AGENT = "agent"
 _LONGEST = 100_000
 """Bytes; Linux takes no more than 128 KiB in one variable, and `train.py data/*` has more files than that."""
+_CONVERTED_SETTINGS = (
+    "autoscale",
+    "checkpoint_dir",
+    "gossip",
+    "init_from",
+    "last_call",
+    "nproc_per_node",
+    "resume",
+    "verify_weights",
+)
+"""Settings that `order_of` converts, instead of copying them to the field of the same name."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -133,27 +144,18 @@ def order_of(
     if node.data_dir:
         check_data_dir(node.data_dir)
     spec = JobSubmitted(
+        **child_process_env.matching_fields(JobSubmitted, wanted, saves, without=_CONVERTED_SETTINGS),
         run=f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}",
         script=script.target,
         args=script.args,
-        slots=wanted.slots,
-        seed=wanted.seed,
         min_nodes=wanted.nnodes.least,
         max_nodes=wanted.nnodes.most,
         nproc_per_node=count_workers(wanted.nproc_per_node),
-        spares=wanted.spares,
         secret_check=secret_check(secret, job),
         checkpoint_dir=where,
-        checkpoint_every_steps=saves.checkpoint_every_steps,
-        checkpoint_every_seconds=saves.checkpoint_every_seconds,
-        checkpoint_overhead=saves.checkpoint_overhead,
         checkpoint_keep=saves.keep,
-        keep_best=saves.keep_best,
         mode=flags.mode,
-        max_restarts=wanted.max_restarts,
         stop_on_repeat=not settings.given("max_restarts"),
-        stuck_after=wanted.stuck_after,
-        hang_alert_after=wanted.hang_alert_after,
         last_call=flags.last_call,
         fresh=saves.resume == "never",
         init_from=weights,
@@ -161,11 +163,8 @@ def order_of(
         resume_run=saves.resume if resumes and saves.resume != "latest" else "",
         # where arithmetic may differ the weights do, and nothing is wrong with that
         verify_weights=wanted.verify_weights and wanted.numerics == "strict",
-        transport=wanted.transport,
-        numerics=wanted.numerics,
         chaos=wanted.allow_chaos,
         autoscale=_autoscale(wanted.autoscale),
-        foresee=wanted.foresee,
         gossip=wanted.gossip if wanted.nnodes.most > 1 else "off",
     )
     if key is not None:
@@ -271,17 +270,16 @@ def agent_program(
 ) -> process_supervisor.Program:
     """Return the agent's program."""
     here, console = order.here, _console()
+    converted = ("node", "host", "data_dir", "spares", "script", "args", "labels")
     told = AgentContext(
-        **{
-            **child_process_env.of_run(spec, here),
-            "endpoint": endpoint.acting_as("agent", order.job, node),
-            "job": order.job,
-            "ring": order.ring,
-            "node": node,
-            "secret": order.secret,
-            "host": host,
-            "data_dir": str(Path(here.data_dir or folder.home / "data").expanduser().absolute()),
-        },
+        **child_process_env.matching_fields(AgentContext, spec, here, without=converted),
+        endpoint=endpoint.acting_as("agent", order.job, node),
+        job=order.job,
+        ring=order.ring,
+        node=node,
+        secret=order.secret,
+        host=host,
+        data_dir=str(Path(here.data_dir or folder.home / "data").expanduser().absolute()),
         nproc=workers_of(spec, order.spec.nproc_per_node),
         spares=workers_of(spec, 0),
         script=order.script,
@@ -292,9 +290,6 @@ def agent_program(
         log_dir=str(folder.logs),
         log_bytes=here.log_size << 20,
         memory_bytes=here.memory << 20,
-        preload=here.preload,
-        threads=here.threads,
-        gossip=spec.gossip,
         ranks=msgspec.structs.replace(order.ranks, console=console),
     )
     text = child_process_env.to_env(told)
