@@ -36,9 +36,13 @@ INTERNAL_ENV = (
 )
 """Variables that are not settings. One reknit process sets them for another."""
 
+SECRET_ENV = tuple(variable for name in NAMES if about(name).metadata["secret"] for variable in env_names(name))
+"""Variables that hold secrets. The agent, and therefore the user's script, must not inherit them."""
+
 NOT_FOR_NEW_NODES = (
     *INTERNAL_ENV,
-    *(env_names(name)[0] for name in NAMES if about(name).metadata["exported"] or about(name).metadata["secret"]),
+    *SECRET_ENV,
+    *(env_names(name)[0] for name in NAMES if about(name).metadata["exported"]),
 )
 """Variables that a node must not inherit from the monitor whose provider starts it."""
 

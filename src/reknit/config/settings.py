@@ -72,7 +72,7 @@ def _setting(
         flags: The flags, separated by spaces, if they differ from `--name`. With None, `reknit run` has no flag.
         metavar: The name of the value in the help. The default is N for integers and SECONDS for other numbers.
         hidden: Omit the flag from `--help`.
-        secret: Mask the value in `reknit config show` and in error messages.
+        secret: Mask the value in `reknit config show` and in error messages, and withhold it from the user's script.
         exported: Pass the value to child processes as `REKNIT_<NAME>`.
     """
     metadata = {

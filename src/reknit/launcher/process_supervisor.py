@@ -40,6 +40,7 @@ class Program:
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)  # added to our own environment
     log: Path | None = None  # file that stdout and stderr are appended to; None: lines go to the keeper's `lines`
     pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
+    unset: tuple[str, ...] = ()  # Environment variables that the program does not inherit.
 
 
 def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None = None) -> Program:
@@ -219,6 +220,7 @@ class ProcessSupervisor:
             process.kill()
 
     async def _spawn(self, program: Program) -> asyncio.subprocess.Process:
+        inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
         out: int = asyncio.subprocess.PIPE
         if program.log is not None:
             out = os.open(program.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -230,7 +232,7 @@ class ProcessSupervisor:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
-                env={**os.environ, **program.env},
+                env={**inherited, **program.env},
                 start_new_session=True,
                 pass_fds=program.pass_fds,
             )

@@ -24,6 +24,7 @@ from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import AgentContext, Endpoint, RankOptions
 from reknit.config.home import Home, JobFolder, read_secret, secret_check, write_private
 from reknit.config.host_discovery import Source, source_of
+from reknit.config.resolve import SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.events import JobSubmitted
 from reknit.run.lifecycle import identity
@@ -270,6 +271,8 @@ def agent_program(
 ) -> process_supervisor.Program:
     """Return the agent's program."""
     here, console = order.here, _console()
+    # Only the services use the broker's system account, and the script can read whatever the agent receives.
+    endpoint = msgspec.structs.replace(endpoint, system_user="", system_password="")
     converted = ("node", "host", "data_dir", "spares", "script", "args", "labels")
     told = AgentContext(
         **child_process_env.matching_fields(AgentContext, spec, here, without=converted),
@@ -298,7 +301,8 @@ def agent_program(
         write_private(file, text.encode())
         text = f"@{file}"
     env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(folder.traces)}
-    return dataclasses.replace(process_supervisor.module(AGENT, "reknit.worker.agent", env), pass_fds=console)
+    program = process_supervisor.module(AGENT, "reknit.worker.agent", env)
+    return dataclasses.replace(program, pass_fds=console, unset=SECRET_ENV)
 
 
 def _console() -> tuple[int, ...]:

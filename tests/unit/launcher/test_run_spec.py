@@ -1,0 +1,50 @@
+"""Settings reach the submission and the agent."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from reknit.config import child_process_env
+from reknit.config.child_process_env import AgentContext, Endpoint
+from reknit.config.home import Home
+from reknit.config.resolve import resolve
+from reknit.events import JobSubmitted
+from reknit.launcher import torchrun_flags
+from reknit.launcher.process_supervisor import Program
+from reknit.launcher.run_spec import agent_program, order_of
+from reknit.launcher.user_script import find
+
+
+def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
+    """Return the submission and the agent's program for a command with the given flags."""
+    (directory / "train.py").touch()
+    settings = resolve(flags, {}, directory)
+    folder = Home.at(str(directory / "home")).job("job")
+    folder.make()
+    script = find(str(directory / "train.py"), (), module=False, no_python=False)
+    interpreted = torchrun_flags.interpret(settings, unique_id="id")
+    order = order_of(settings, interpreted, script, folder, secret="", key=None, meeting=None)
+    endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
+    program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", folder=folder)
+    for descriptor in program.pass_fds:
+        os.close(descriptor)
+    return order.spec, program
+
+
+def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
+    """Decoding validates the type of every field, which mypy cannot do for the copied ones."""
+    spec, program = prepare(tmp_path, slots=6, checkpoint_every_steps=7, foresee="act", threads=3, lanes=False)
+    assert msgspec.json.decode(msgspec.json.encode(spec), type=JobSubmitted) == spec
+    assert (spec.slots, spec.checkpoint_every_steps, spec.foresee) == (6, 7, "act")
+    agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
+    assert (agent.slots, agent.checkpoint_every_steps, agent.threads, agent.lanes) == (6, 7, 3, False)
+
+
+def test_agent_receives_no_secret_settings(tmp_path: Path) -> None:
+    _, program = prepare(tmp_path)
+    assert "hunter2" not in program.env[child_process_env.AGENT]
+    assert {"REKNIT_ALERT_WEBHOOK", "REKNIT_ALERT_COMMAND", "REKNIT_NATS_SYSTEM_PASSWORD"} <= set(program.unset)
