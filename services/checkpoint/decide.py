@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import xxhash
 
 from reknit.checkpoint import policy
-from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, checkpoint_id
+from reknit.checkpoint.manifest import StoredFile, checkpoint_id, draft_manifest, file_numbers
 from reknit.checkpoint.storage import is_address
 from reknit.events import (
     CheckpointCommitted,
@@ -181,24 +181,19 @@ def _commit(view: View, flight: PendingCheckpoint) -> Commit:
 
 
 def _draft(view: View, flight: PendingCheckpoint, files: Mapping[int, StoredFile]) -> bytes:
-    spec, terms, course = view.spec, view.terms, view.course
+    spec, terms = view.spec, view.terms
     assert spec is not None
-    draft = Manifest(
+    draft = draft_manifest(
+        [files[number] for number in file_numbers(flight.chunks)],
         checkpoint=flight.checkpoint,
-        number=0,
         job=view.job,
         run=spec.run,
         step=flight.step,
-        index=files[INDEX_NUMBER],
-        chunks=tuple(files[number] for number in range(flight.chunks)),
-        epoch=course.epoch_of(flight.step) if course else 0,
-        seed=terms.seed if terms else 0,
         terms=terms,
         generation=flight.generation,
         chain=flight.chain,
         parent=view.parent,
         workers=len(flight.writers),
-        bytes=sum(stored.bytes for stored in files.values()),
         finite=flight.finite,
         measured={policy.metric_of(spec.keep_best): view.measured[flight.step]} if flight.step in view.measured else {},
     )

@@ -29,6 +29,8 @@ from reknit.checkpoint.manifest import (
     StoredFile,
     assign,
     directory_name,
+    draft_manifest,
+    file_numbers,
     is_offline_checkpoint,
     last_checkpoint_id,
     list_manifests,
@@ -49,7 +51,6 @@ from reknit.events import (
 )
 from reknit.runtime import _torch_compat, log
 from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable
-from reknit.sampling.sample_order import known_course
 from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring import events as ev
@@ -522,26 +523,21 @@ class OfflineCommitter:
 
     def _draft(self, files: dict[int, CheckpointWritten], parent: str) -> Manifest:
         context, terms, index = self._driver.context, self._driver.terms, files[INDEX_NUMBER]
-        schedule = known_course(terms)
         stored = {
             number: StoredFile(number=number, file=file.file, bytes=file.bytes, hash=file.hash, worker=file.worker)
             for number, file in files.items()
         }
-        return Manifest(
+        return draft_manifest(
+            [stored[number] for number in file_numbers(index.chunks)],
             checkpoint=index.checkpoint,
-            number=0,
             job=context.job,
             run=context.run,
             step=index.step,
-            index=stored[INDEX_NUMBER],
-            chunks=tuple(stored[number] for number in range(index.chunks)),
-            epoch=schedule.epoch_of(index.step) if schedule else 0,
-            seed=terms.seed if terms else 0,
             terms=terms,
             generation=index.generation,
             chain=index.chain,
             parent=parent,
-            bytes=sum(file.bytes for file in files.values()),
+            workers=0,
             finite=index.finite,
         )
 

@@ -25,6 +25,7 @@ import xxhash
 from reknit.events import Part, Terms
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError
+from reknit.sampling.sample_order import known_course
 
 from .storage import Folder, missed
 
@@ -47,7 +48,11 @@ class StoredFile(Part, frozen=True):
 
 
 class Manifest(Part, frozen=True):
-    """One committed checkpoint."""
+    """One committed checkpoint.
+
+    To add a field, declare it with a default, so that older checkpoints still load, and set it in `draft_manifest`.
+    The stored names must never change. To rename an attribute, keep its name with `msgspec.field(name=...)`.
+    """
 
     checkpoint: str  # id, unique in the job
     number: int  # counts the job's checkpoints in this directory, from 1; the order of commitment
@@ -79,6 +84,49 @@ class Manifest(Part, frozen=True):
     def files(self) -> tuple[StoredFile, ...]:
         """The index and all chunks."""
         return (self.index, *self.chunks)
+
+
+def draft_manifest(
+    files: Iterable[StoredFile],
+    *,
+    checkpoint: str,
+    job: str,
+    run: str,
+    step: int,
+    generation: int,
+    parent: str,
+    workers: int,
+    finite: bool,
+    terms: Terms | None = None,
+    chain: int = 0,
+    measured: Mapping[str, float] | None = None,
+) -> Manifest:
+    """Return the manifest of a checkpoint that consists of ``files``. Every new manifest is created here.
+
+    The result is a draft: `commit.commit` assigns `number` and `created`. The optional arguments exist only in ring
+    mode. The checkpoint service calls this function from its reducer, so it must stay pure.
+    """
+    index, *chunks = sorted(files, key=lambda stored: stored.number)
+    schedule = known_course(terms)
+    return Manifest(
+        checkpoint=checkpoint,
+        number=0,
+        job=job,
+        run=run,
+        step=step,
+        index=index,
+        chunks=tuple(chunks),
+        epoch=schedule.epoch_of(step) if schedule else 0,
+        seed=terms.seed if terms else 0,
+        terms=terms,
+        generation=generation,
+        chain=chain,
+        parent=parent,
+        workers=workers,
+        bytes=index.bytes + sum(chunk.bytes for chunk in chunks),
+        finite=finite,
+        measured=measured or {},
+    )
 
 
 class _Envelope(msgspec.Struct):

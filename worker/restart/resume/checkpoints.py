@@ -27,7 +27,16 @@ from reknit.checkpoint.delete import remove_directory, tidy
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.latest import candidates, newest
 from reknit.checkpoint.local_cache import list_checkpoints, note_uploaded
-from reknit.checkpoint.manifest import INDEX_NUMBER, MANIFEST, Manifest, StoredFile, parse_directory, run_of, verify
+from reknit.checkpoint.manifest import (
+    INDEX_NUMBER,
+    MANIFEST,
+    Manifest,
+    StoredFile,
+    draft_manifest,
+    parse_directory,
+    run_of,
+    verify,
+)
 from reknit.checkpoint.object_store import folder_at
 from reknit.checkpoint.restore import read_index
 from reknit.checkpoint.storage import is_address
@@ -195,20 +204,17 @@ class Checkpoints:
         return not error
 
     def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
-        context, (index, *chunks) = self._context, files
+        context = self._context
         root = folder_at(context.checkpoint_dir)
-        draft = Manifest(
+        draft = draft_manifest(
+            files,
             checkpoint=pending.checkpoint,
-            number=0,
             job=context.job,
             run=context.run,
             step=pending.part.step,
-            index=index,
-            chunks=tuple(chunks),
             generation=pending.part.snapshot[0],
             parent=self._parent,
             workers=self._group.size,
-            bytes=sum(file.bytes for file in files),
             finite=finite,
         )
         manifest = commit(root, draft)
