@@ -260,7 +260,7 @@ class Split:
 def _by_node(dataset: Any) -> Any:
     """Hugging Face's own way to split, if it is one of its streams."""
     kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)  # a script may have a `datasets` of its own
-    if not isinstance(kind, type) or not isinstance(dataset, kind) or not hasattr(dataset, "_ex_iterable"):
+    if not isinstance(kind, type) or not isinstance(dataset, kind) or not hasattr(kind, "n_shards"):
         return None
     return importlib.import_module("datasets.distributed").split_dataset_by_node
 

@@ -82,7 +82,7 @@ def _torch() -> Finding:
     try:
         version = importlib.metadata.version("torch")
     except importlib.metadata.PackageNotFoundError:
-        return Finding("torch", "fail", "not installed", "pip install 'torch>=2.9'")
+        return Finding("torch", "fail", "not installed", "pip install 'torch>=2.9,<2.14'")
     gpu = any(Path("/").glob(_GPUS))
     if "+cpu" in version:
         if gpu:

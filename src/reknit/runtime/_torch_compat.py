@@ -22,6 +22,27 @@ if TYPE_CHECKING:
 TESTED_VERSIONS = ((2, 13),)
 _DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")  # For gloo and for NCCL.
 
+WRAPPER_PREFIXES = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
+"""What ``torch.compile``, FSDP and activation checkpointing insert into the names of parameters."""
+
+DCP_METADATA_GLOBALS = {
+    "collections": ("OrderedDict",),
+    "torch": ("Size",),
+    "torch.serialization": ("_get_layout",),
+    "torch.distributed.checkpoint.filesystem": ("_StorageInfo",),
+    "torch.distributed.checkpoint.metadata": (
+        "BytesStorageMetadata",
+        "ChunkStorageMetadata",
+        "Metadata",
+        "MetadataIndex",
+        "StorageMeta",
+        "TensorProperties",
+        "TensorStorageMetadata",
+        "_MEM_FORMAT_ENCODING",
+    ),
+}
+"""The classes and functions, by module, that the pickled ``.metadata`` file of a distributed checkpoint refers to."""
+
 
 # ------------------------------------------------------------------------------------------------------------- Tensors
 

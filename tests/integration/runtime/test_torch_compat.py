@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import datetime
+import importlib
+from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.fsdp._common_utils import FSDP_PREFIX
 from torch.utils.data import DataLoader, get_worker_info
 
+from reknit.checkpoint.formats.read_weights import read_weights
+from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.runtime import _torch_compat
 
 
@@ -80,3 +87,17 @@ def test_backend_functions() -> None:
 def _with_loopback(options: object) -> object:
     options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
     return options
+
+
+def test_wrapper_prefixes_are_those_of_torch() -> None:
+    wrapped = (torch.compile(nn.Linear(1, 1), backend="eager"), checkpoint_wrapper(nn.Linear(1, 1)))
+    prefixes = {next(nn.Sequential(module).named_parameters())[0][2:].removesuffix("weight") for module in wrapped}
+    assert prefixes | {FSDP_PREFIX} == set(_torch_compat.WRAPPER_PREFIXES)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_dcp_metadata_globals_exist_and_suffice(tmp_path: Path) -> None:
+    for module, names in _torch_compat.DCP_METADATA_GLOBALS.items():
+        assert set(names) <= set(dir(importlib.import_module(module)))
+    dcp.save({"weight": torch.ones(2), "step": 1}, checkpoint_id=tmp_path, no_dist=True)
+    assert read_weights(weight_files(str(tmp_path)))[""]["weight"].tolist() == [1, 1]

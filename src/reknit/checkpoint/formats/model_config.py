@@ -36,7 +36,7 @@ def _config_files(module: torch.nn.Module) -> dict[str, str]:
     model: Any = _torch_compat.uncompiled(module)
     model = model.module if is_parallel(model) else model
     kinds = {kind.__name__ for kind in type(model).__mro__}  # without importing transformers
-    if "PreTrainedModel" not in kinds or getattr(model, "_hf_peft_config_loaded", False):
+    if "PreTrainedModel" not in kinds or getattr(model, "peft_config", None):
         return {}
     about = json.loads(model.config.to_json_string(use_diff=False))
     about |= {"architectures": [type(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}

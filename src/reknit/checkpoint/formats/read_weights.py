@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 from reknit.checkpoint.local_cache import fetch
 from reknit.checkpoint.restore import read_checkpoint
+from reknit.runtime._torch_compat import DCP_METADATA_GLOBALS
 from reknit.runtime.errors import MALFORMED, UsageError
 
 from .state_dicts import of_modules, state_dicts
@@ -21,14 +22,6 @@ from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
 """Path of a group in the file (`model`; empty for the file itself) -> its tensors by name."""
-_DCP_RECORDS = {
-    "collections": "OrderedDict",
-    "torch": "Size",
-    "torch.serialization": "_get_layout",
-    "torch.distributed.checkpoint.filesystem": "_StorageInfo",
-    "torch.distributed.checkpoint.metadata": "Metadata MetadataIndex StorageMeta TensorProperties "
-    "TensorStorageMetadata BytesStorageMetadata ChunkStorageMetadata _MEM_FORMAT_ENCODING",
-}
 
 
 def read_weights(found: WeightFiles) -> Groups:
@@ -75,7 +68,7 @@ class _MetadataUnpickler(pickle.Unpickler):
         if module.partition(".")[0] == "pathlib":  # where it was saved
             return lambda *_: None
         is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
-        if not is_dtype and name not in _DCP_RECORDS.get(module, "").split():
+        if not is_dtype and name not in DCP_METADATA_GLOBALS.get(module, ()):
             raise pickle.UnpicklingError(f"its .metadata would run {module}.{name}")
         return super().find_class(module, name)
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Mapping
 
-_INSIDE = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
-"""Put into names by torch.compile, FSDP and activation checkpointing; no module of a script's own is called so."""
+from reknit.runtime._torch_compat import WRAPPER_PREFIXES
+
 _AROUND = "module."  # DistributedDataParallel, DataParallel, AveragedModel
 COUNT = "n_averaged"  # a buffer of `torch.optim.swa_utils.AveragedModel` beside its copy of the model
 USUAL = ("model", "state_dict", "model_state_dict")  # what people call a model's weights in a file with more in it
@@ -32,7 +32,7 @@ class Match:
 
 def without_wrapper(name: str, *, parallel: bool = False) -> str:
     """The name that a weight has in the model alone; `parallel`: that was given to `DistributedDataParallel`."""
-    for wrapper in _INSIDE:
+    for wrapper in WRAPPER_PREFIXES:
         name = name.replace(wrapper, "")
     return name.removeprefix(_AROUND) if parallel else name
 
