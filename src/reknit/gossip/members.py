@@ -85,12 +85,12 @@ def newer(rumour: Rumour, than: Rumour | None) -> bool:
     return than is None or rumour.rank > than.rank
 
 
-def part_of(name: str) -> int:
+def _part_of(name: str) -> int:
     """In which part of a view a member is."""
     return xxhash.xxh3_64_intdigest(name.encode()) % PARTS
 
 
-def place_in(ring: int, name: str) -> int:
+def _place_in(ring: int, name: str) -> int:
     """Where a member stands in a ring: the same for everybody, and drawn by nobody."""
     return xxhash.xxh3_64_intdigest(name.encode(), seed=ring + 1)
 
@@ -101,7 +101,7 @@ class Ring:
     __slots__ = ("_at", "names", "places")
 
     def __init__(self, number: int, names: Iterable[str]) -> None:
-        ordered = sorted((place_in(number, name), name) for name in names)
+        ordered = sorted((_place_in(number, name), name) for name in names)
         self.places = [place for place, _ in ordered]
         self.names = [name for _, name in ordered]
         self._at = {name: i for i, name in enumerate(self.names)}
@@ -127,7 +127,7 @@ class Roster:
         self.names = tuple(sorted(self.entries))  # sorted
         sums = [0] * PARTS
         for rumour in self.entries.values():
-            sums[part_of(rumour.name)] ^= rumour.digest()
+            sums[_part_of(rumour.name)] ^= rumour.digest()
         self.sums = tuple(sums)  # digest of each part
         self.digest = 0  # of all entries
         for part in sums:
@@ -260,11 +260,11 @@ class View:
     def _neighbours(self, name: str, rings: int, step: int) -> tuple[str, ...]:
         found: dict[str, None] = {}
         for number in range(rings):
-            mine = place_in(number, name)
+            mine = _place_in(number, name)
             walk = self._roster.ring(number).walk(mine, name, step)
             near = next((other for other in walk if self.present(other)), name)
             there = [other for other in (near, *self._extra) if other != name]
-            ways = {step * (place_in(number, other) - mine) % 2**64: other for other in there}
+            ways = {step * (_place_in(number, other) - mine) % 2**64: other for other in there}
             if ways:
                 found[ways[min(ways)]] = None
         return tuple(found)
@@ -274,7 +274,7 @@ class View:
         sums = list(self._roster.sums)
         for name, rumour in self._changed.items():
             before = self._roster.entries.get(name)
-            sums[part_of(name)] ^= rumour.digest() ^ (before.digest() if before is not None else 0)
+            sums[_part_of(name)] ^= rumour.digest() ^ (before.digest() if before is not None else 0)
         return tuple(sums)
 
     def parts(self, which: frozenset[int]) -> Iterator[Rumour]:
@@ -283,7 +283,7 @@ class View:
             yield from self.known()
             return
         for rumour in self.known():
-            if part_of(rumour.name) in which:
+            if _part_of(rumour.name) in which:
                 yield rumour
 
     def forget(self, before: float) -> None:

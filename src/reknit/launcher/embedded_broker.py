@@ -39,8 +39,8 @@ from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, UsageErr
 from reknit.runtime.prctl import mortal
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
 
-CONFIG = "security.conf"
-_FILES = ("authorities.pem", "broker.pem", CONFIG)
+_SECURITY_CONFIG = "security.conf"
+_SECURITY_FILES = ("authorities.pem", "broker.pem", _SECURITY_CONFIG)
 ACCOUNT = "REKNIT"
 SYSTEM_ACCOUNT = "SYS"
 MAX_PAYLOAD = 8 * 1024 * 1024  # bytes of the largest message; a world of thousands of members fits
@@ -148,7 +148,7 @@ class BrokerStore:
 def _copy_changed(secure: Path, store: Path) -> bool:
     """Bring the store's copies up to date; True if one was not."""
     changed = False
-    for name in _FILES:
+    for name in _SECURITY_FILES:
         try:
             wanted = (secure / "broker" / name).read_bytes()
         except OSError as error:
@@ -441,7 +441,7 @@ class Broker:
         if self._secure:
             del config["accounts"], config["system_account"]
         text = json.dumps(config, indent=1, ensure_ascii=False)  # that language knows no \u
-        return f"{text[1:-1]}include {CONFIG}\n" if self._secure else text
+        return f"{text[1:-1]}include {_SECURITY_CONFIG}\n" if self._secure else text
 
     def _port_error(self, port: int) -> PortInUseError:
         if self._asked_port:

@@ -62,7 +62,7 @@ class Held:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lease:
-    """See the module. Shards are given out in the order of the fields: `again`, `todo`, what has lapsed, `later`."""
+    """The state of one lease. Shards are granted in this order: `again`, `todo`, lapsed shards, `later`."""
 
     opened: WorkerLeasing  # as the first worker of the run opened it
     again: Spans = ()  # given back, or left by a worker that died
@@ -94,7 +94,7 @@ class Lease:
         return ranges.size(self.done) + ranges.size(self.set_aside) == self.total
 
 
-def first(opened: WorkerLeasing) -> Lease:
+def _new_lease(opened: WorkerLeasing) -> Lease:
     """Return a lease of which nothing is done yet."""
     return Lease(opened, todo=ranges.union(((0, opened.shards * opened.epochs),)))
 
@@ -109,7 +109,7 @@ def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
     return ""
 
 
-def given(lease: Lease, grant: Grant, token: int) -> Lease:
+def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
     """Take in the answer to one worker; what is not free any more it does not get, nor anything once it has left."""
     holder = grant.worker, grant.incarnation
     if holder not in lease.asked and holder not in lease.ahead:
@@ -128,7 +128,7 @@ def given(lease: Lease, grant: Grant, token: int) -> Lease:
     )
 
 
-def reported(lease: Lease, event: ShardsReported) -> Lease:
+def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
     """Take in a worker's word; it counts for what it holds by the tokens that it names, and for nothing else."""
     holder = event.worker, event.incarnation
     lease = _mark_lapsed(lease, lambda other: other == holder, lapsed=False)  # it is there
@@ -140,11 +140,11 @@ def reported(lease: Lease, event: ShardsReported) -> Lease:
         lease = dataclasses.replace(lease, done=done, failures=failures, late=late, moved=moved)
     for part in event.returned:
         lease, believed = _let_go(lease, holder, part.token, part.shards)
-        lease = put_back(lease, believed)
+        lease = _put_back(lease, believed)
     for failed in event.failed:
         lease, believed = _let_go(lease, holder, failed.token, ((failed.number, failed.number + 1),))
         if believed:
-            lease = blamed(put_back(lease, believed), failed.number, failed.reason)
+            lease = _count_failure(_put_back(lease, believed), failed.number, failed.reason)
     if event.returned:
         lease = dataclasses.replace(lease, ahead=lease.ahead - {holder})
     if not event.want:  # what it has asked for before it still waits for
@@ -163,12 +163,12 @@ def _let_go(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Le
     return lease, ()
 
 
-def put_back(lease: Lease, shards: Spans) -> Lease:
+def _put_back(lease: Lease, shards: Spans) -> Lease:
     """Give shards out again, before all others."""
     return _sorted_out(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
 
 
-def blamed(lease: Lease, number: int, why: str) -> Lease:
+def _count_failure(lease: Lease, number: int, why: str) -> Lease:
     """Count a failure of a shard that is not done; who has it meanwhile may go on with it."""
     if ranges.holds(lease.done, number):
         return lease
@@ -193,7 +193,7 @@ def _sorted_out(lease: Lease) -> Lease:
     )
 
 
-def left(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Lease, dict[Holder, int]]:
+def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Lease, dict[Holder, int]]:
     """Free what holders had that are gone, or work on it no more; also returns which shard each had begun."""
     begun: dict[Holder, int] = {}
     freed: Spans = ()
@@ -208,7 +208,7 @@ def left(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Lease, dict[Hold
         ahead=frozenset(holder for holder in lease.ahead if not gone(holder)),
         refused={holder: why for holder, why in lease.refused.items() if not gone(holder)},
     )
-    return put_back(lease, freed), begun
+    return _put_back(lease, freed), begun
 
 
 def _mark_lapsed(lease: Lease, who: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
@@ -222,12 +222,12 @@ def _mark_lapsed(lease: Lease, who: Callable[[Holder], bool], *, lapsed: bool) -
     return dataclasses.replace(lease, held=held, asked=asked, ahead=ahead)
 
 
-def requeued(lease: Lease, numbers: tuple[int, ...]) -> Lease:
+def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
     """Try shards once more that were set aside: these, or all."""
     wanted = ranges.meet(lease.set_aside, ranges.of(numbers)) if numbers else lease.set_aside
     failures = {n: why for n, why in lease.failures.items() if not ranges.holds(wanted, n)}
     lease = dataclasses.replace(lease, set_aside=ranges.minus(lease.set_aside, wanted), failures=failures)
-    return put_back(lease, wanted)
+    return _put_back(lease, wanted)
 
 
 def why_set_aside(lease: Lease, most: int | None = None) -> tuple[FailedShard, ...]:
@@ -276,7 +276,7 @@ def see(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 
         case ShardsReported() if event.run == known.run and event.lease in known.leases:
             return _reported(known, event)
         case ShardsRequeued() if event.lease in known.leases:
-            return _with(known, event.lease, requeued(known.leases[event.lease], event.shards))
+            return _with(known, event.lease, _requeue(known.leases[event.lease], event.shards))
         case WorkerFailed():
             return _blame(_freed(known, event.worker, event.incarnation), event.worker, event.error)
         case WorkerDying():
@@ -303,9 +303,9 @@ def _submitted(known: Leases, event: JobSubmitted) -> Leases:
     goes_on = not event.fresh and (known.outcome != "completed" or event.resume)
     kept = {}
     for name, lease in known.leases.items() if goes_on else ():
-        free, _ = left(lease, lambda _holder: True)
+        free, _ = _release_holders(lease, lambda _holder: True)
         moved = bool(lease.done and lease.failures)  # where some were done, and others failed, it is not the script
-        kept[name] = dataclasses.replace(requeued(free, ()), failures={}, moved=moved)
+        kept[name] = dataclasses.replace(_requeue(free, ()), failures={}, moved=moved)
     return Leases(event.run, leases=kept, token=known.token)
 
 
@@ -314,7 +314,7 @@ def _opened(known: Leases, event: WorkerLeasing) -> Leases:
     known = dataclasses.replace(known, nodes={**known.nodes, event.worker: event.node}, begun=_less(known, event))
     differs = difference(lease.opened, event) if lease is not None else ""
     if lease is None or (differs and lease.opened.run != event.run):
-        lease = first(event)
+        lease = _new_lease(event)
     elif differs:
         lease = dataclasses.replace(lease, refused={**lease.refused, holder: differs})
     elif lease.opened.run != event.run:
@@ -326,7 +326,7 @@ def _granted(known: Leases, event: LeaseGranted) -> Leases:
     leases = dict(known.leases)
     for grant in event.grants if event.run == known.run else ():
         if grant.lease in leases and grant.incarnation > known.gone.get(grant.worker, 0):
-            leases[grant.lease] = given(leases[grant.lease], grant, event.token)
+            leases[grant.lease] = _apply_grant(leases[grant.lease], grant, event.token)
     return dataclasses.replace(known, leases=leases, token=max(known.token, event.token))
 
 
@@ -335,9 +335,9 @@ def _reported(known: Leases, event: ShardsReported) -> Leases:
         return known  # its last words: what it held is with others, or will be
     holder = event.worker, event.incarnation
     known = dataclasses.replace(known, begun=_less(known, event))
-    lease = reported(known.leases[event.lease], event)
+    lease = _apply_report(known.leases[event.lease], event)
     if event.left:
-        lease, begun = left(lease, lambda other: other == holder)
+        lease, begun = _release_holders(lease, lambda other: other == holder)
         if holder in begun:
             known = dataclasses.replace(known, begun={**known.begun, event.worker: (event.lease, begun[holder])})
     return _with(known, event.lease, lease)
@@ -358,7 +358,7 @@ def _gone(known: Leases, worker: str, incarnation: int) -> Leases:
 def _freed(known: Leases, worker: str, incarnation: int) -> Leases:
     leases, begun = {}, dict(known.begun)
     for name, lease in known.leases.items():
-        leases[name], had = left(lease, lambda holder: holder[0] == worker and holder[1] <= incarnation)
+        leases[name], had = _release_holders(lease, lambda holder: holder[0] == worker and holder[1] <= incarnation)
         if had:
             begun[worker] = name, next(iter(had.values()))
     return dataclasses.replace(known, leases=leases, begun=begun)
@@ -370,7 +370,7 @@ def _blame(known: Leases, worker: str, why: str) -> Leases:
         return known
     name, shard = known.begun[worker]
     known = dataclasses.replace(known, begun={key: value for key, value in known.begun.items() if key != worker})
-    return _with(known, name, blamed(known.leases[name], shard, why)) if why else known
+    return _with(known, name, _count_failure(known.leases[name], shard, why)) if why else known
 
 
 def _own_fault(event: WorkerExited) -> str:

@@ -404,7 +404,7 @@ def _apply_restart_mode_event(
             idle = {(member.worker, member.incarnation): "" for member in event.members}
             return _with_state(status, idle, "spare" if running else "ready")
         case WorldChanged():
-            return _world(status, event, now, wall)
+            return _apply_restart_membership_change(status, event, now, wall)
 
 
 def _mode_selected(status: Status, event: ModeSelected) -> Status:
@@ -417,7 +417,7 @@ def _mode_selected(status: Status, event: ModeSelected) -> Status:
     return dataclasses.replace(_with_state(status, processes, "starting"), mode="ring", world=None, worlds=(), lost={})
 
 
-def _world(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+def _apply_restart_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
     if status.world is not None and world.generation <= status.world.generation:
         return status
     lost_nodes = {evidence.about for evidence in world.evidence}

@@ -53,7 +53,7 @@ def keys_in(data: bytes) -> list[str]:
 
 
 @contextlib.contextmanager
-def key_by_key() -> Iterator[int]:
+def _unbuffered_keys() -> Iterator[int]:
     """Have stdin, a terminal, give each key at once and not show it; yields its file descriptor."""
     fd = sys.stdin.fileno()
     before = termios.tcgetattr(fd)
@@ -110,7 +110,7 @@ class Top:
         if not sys.stdin.isatty():
             yield False
             return
-        with key_by_key() as fd:
+        with _unbuffered_keys() as fd:
             loop = asyncio.get_running_loop()
             loop.add_reader(fd, self._on_keys, fd)
             try:
