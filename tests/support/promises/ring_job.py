@@ -86,9 +86,8 @@ class RingJob:
 
     def start_node(self, node: str, *flags: str, epochs: int = ENDLESS, **options: Any) -> Command:
         """Start a launcher. The options are those of `Place.start`."""
-        # The first ring waits for all workers, and a worker that a test pauses is not evicted for it.
-        timeouts = ("--last-call", "600", "--stuck-after", "600")
-        arguments = ("--job", JOB, "--node", node, *timeouts, *flags, str(SCRIPT), str(epochs))
+        # A worker that a test pauses must not be evicted as stuck.
+        arguments = ("--job", JOB, "--node", node, "--stuck-after", "600", *flags, str(SCRIPT), str(epochs))
         self.launchers[node] = self.place.start("run", *arguments, **options)
         return self.launchers[node]
 
