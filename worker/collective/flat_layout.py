@@ -195,9 +195,9 @@ def schema_difference(here: bytes, there: bytes) -> str:
 class SchemaMismatch(ReknitError):
     """This worker's slots contain other tensors than the slots that they must be added to."""
 
-    def __init__(self, step: int, own: bytes, told: bytes) -> None:
+    def __init__(self, step: int, own: bytes, other: bytes) -> None:
         super().__init__(
-            f"workers train different things in step {step}: {schema_difference(own, told)}",
+            f"workers train different things in step {step}: {schema_difference(own, other)}",
             hint="what is trained must depend on nothing but the step, or on tracked state",
         )
 
