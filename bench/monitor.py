@@ -97,15 +97,15 @@ FAULTS = {
     "worker-failed": Fault(trouble("raise"), 5.0),
     "worker-stuck": Fault(lambda s: s.signal(signal.SIGSTOP), 5.0, lambda s: s.signal(signal.SIGCONT)),
     "straggler": Fault(trouble("slow"), 30.0),
-    "memory-growth": Fault(trouble("leak"), 60.0),
+    "memory-low:growth": Fault(trouble("leak"), 60.0),
     "no-progress": Fault(trouble("hang"), 30.0),
     "heartbeats-missed": Fault(
         lambda s: s.signal_agent(signal.SIGSTOP), 25.0, lambda s: s.signal_agent(signal.SIGCONT)
     ),
-    "straggler-worsens": Fault(trouble("slower"), 150.0),
-    "loss-not-finite": Fault(lambda stage: stage.say(f"all nan {stage.step() + 100}"), 30.0),
+    "straggler:worsening": Fault(trouble("slower"), 150.0),
+    "non-finite-values:loss": Fault(lambda stage: stage.say(f"all nan {stage.step() + 100}"), 30.0),
 }
-"""By the alert that must come; the last one spoils the weights for good."""
+"""Faults by the alert that they must raise, as `name` or `name:variant`. The last one corrupts the weights."""
 
 
 def calm(stage: Stage, offspring: Offspring, seconds: float) -> dict[str, Any]:
@@ -127,7 +127,8 @@ def measure(stage: Stage, name: str) -> float | None:
     fault.begin(stage)
 
     def heard() -> float | None:
-        said = (when for when, a in stage.raised[before:] if (a.alert, a.state) == (name, "raised"))
+        raised = ((when, a) for when, a in stage.raised[before:] if a.state == "raised")
+        said = (when for when, a in raised if name in (a.alert, f"{a.alert}:{a.variant}"))
         return next(said, None)
 
     try:

@@ -26,7 +26,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "all_killed": ("all_killed.py", "--kills", "2"),
     "state": ("state.py", "--scripts", "ema", "fsdp"),
     "join": ("join.py", "--joins", "3"),
-    "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-growth"),
+    "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),
     "membership_sim": ("membership_sim.py", "--quick"),
     "heartbeats": ("heartbeats.py", "--workers", "1000", "--events", "10", "--seconds", "10"),
     "balance": ("balance.py", "--rounds", "1"),

@@ -1,4 +1,11 @@
-"""Decides when the findings of the rules are raised and cleared as alerts."""
+"""Decides when the findings of the rules are raised and cleared as alerts.
+
+A finding is raised after it has held for `hold` seconds, and cleared after it has been absent for `release` seconds.
+The release time of a flapping alert grows exponentially, so that it becomes one long incident. When a later variant of
+an active alert is due, the active incident is cleared and a new one is raised.
+
+The event log alone records which alerts are active. `PendingAlerts` holds only timers, which a restart may reset.
+"""
 
 from __future__ import annotations
 
@@ -10,96 +17,128 @@ from msgspec import structs
 
 from reknit.events import Alert
 from reknit.service_runner.reducer_types import Publication, not_on_the_way
+from reknit.status.alerts import AlertType
 from reknit.status.status import Key, Status
 
-Severity = Literal["info", "warning", "critical"]
 Remedy = Literal["", "replace", "drain", "scale"]
+
+FLAP_WINDOW = 600.0
+FREE_FLAPS = 2  # Each further incident within the window doubles the release time.
+FIRST_DAMPING = 10.0
+MAX_DAMPING = 300.0
+
+_TYPES = {(alert.value.name, alert.value.variant): alert for alert in AlertType}
+_PRECEDENCE = {alert: index for index, alert in enumerate(AlertType)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is true now."""
+    """A condition that a rule has found to hold now."""
 
-    alert: str  # stable name of the alert
-    subject: str  # what it is about: a worker, a node, or the job's name
-    severity: Severity  # how grave it is
-    reason: str  # what was seen, in words with figures
-    suggestion: str = ""  # the next thing to do, or empty
-    hold: float = 0.0  # seconds it must be true without a break before it is raised
-    release: float = 0.0  # seconds it must be false without a break before it is cleared
-    remedy: Remedy = ""  # the suggestion, where the cluster can do it, as an alert has it
-    target: str = ""  # whom the remedy is for
+    alert: AlertType
+    subject: str  # The name of a worker, a node or the job.
+    reason: str  # What the rule observed.
+    suggestion: str = ""  # What the user should do in this case.
+    hold: float = 0.0  # Seconds for which the condition must hold before the alert is raised.
+    release: float = 0.0  # Seconds for which the condition must be absent before the alert is cleared.
+    remedy: Remedy = ""  # An action that the membership service can carry out.
+    target: str = ""  # The worker, node or number of workers to which the remedy applies.
     details: str = ""  # Further lines, such as a Python stack.
-
-
-FLAP_WINDOW = 600.0
-FREE_FLAPS = 2  # raisings in the window that cost nothing; each further one doubles the release
-FIRST_DAMPING = 10.0
-MOST_DAMPING = 300.0
-_TOLD = ("alert", "subject", "severity", "reason", "suggestion", "remedy", "target", "details")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PendingAlerts:
-    """What waits."""
+    """The timers of the alerts of one job. All times are monotonic seconds."""
 
-    # found, not raised yet -> monotonic seconds since when.
-    rising: Mapping[Key, float] = dataclasses.field(default_factory=dict)
-    # raised, not found any more -> monotonic seconds since when.
-    falling: Mapping[Key, float] = dataclasses.field(default_factory=dict)
-    # raised -> seconds its finding asked for as release.
+    # Since when each current finding has held.
+    found_since: Mapping[tuple[AlertType, str], float] = dataclasses.field(default_factory=dict)
+    # Since when the condition of an active alert has been absent.
+    absent_since: Mapping[Key, float] = dataclasses.field(default_factory=dict)
+    # The release time of each active alert.
     releases: Mapping[Key, float] = dataclasses.field(default_factory=dict)
-    # monotonic times of the raisings in the flap window.
-    raisings: Mapping[Key, tuple[float, ...]] = dataclasses.field(default_factory=dict)
-    # id of an alert that is on its way to the log -> when it was asked for.
-    asked: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    # When each alert was raised within the flap window.
+    raised_at: Mapping[Key, tuple[float, ...]] = dataclasses.field(default_factory=dict)
+    # When each publication that may not be in the event log yet was requested, by its ID.
+    in_flight: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
 
 def alert_id(job: str, alert: Alert) -> str:
-    """Return the id of an alert's publication: whoever publishes it, and however often, it is stored once."""
+    """Return the ID with which the broker deduplicates an alert across monitors and retries."""
     return f"alert/{job}/{alert.alert}/{alert.subject}/{alert.number}/{alert.state}"
 
 
-def weigh(
-    book: PendingAlerts, status: Status, findings: Collection[Finding], judged: Collection[str], now: float
+def reconcile(
+    pending: PendingAlerts, status: Status, findings: Collection[Finding], evaluated: Collection[AlertType], now: float
 ) -> tuple[PendingAlerts, tuple[Publication, ...]]:
-    """Compare what is true with what is raised, as the log says: the new book, and what is to be published.
+    """Compare the findings with the active alerts, and return the new timers and the events to publish.
 
-    `judged`: names of the alerts whose rules could tell; of others nothing is raised or cleared.
+    `evaluated` holds the alerts whose rules had enough information. The absence of other alerts does not clear them.
     """
-    raised, job = status.alerts, status.job
-    found = {(f.alert, f.subject): f for f in findings}
-    rising = {key: book.rising.get(key, now) for key in found if key not in raised}
-    rising |= {k: since for k, since in book.rising.items() if k[0] not in judged and k not in raised}
-    falling = {key: book.falling.get(key, now) for key in raised if key not in found and key[0] in judged}
-    releases = {k: found[k].release if k in found else book.releases.get(k, 0.0) for k in raised}
-    raisings = _recent(book.raisings, now)
-    out = []
-    for key, finding in found.items():
-        if key in rising and now - rising[key] >= finding.hold:
-            told = {name: getattr(finding, name) for name in _TOLD}
-            out.append(_out(job, Alert(state="raised", number=status.numbers.get(key, 0) + 1, **told)))
-    for key, since in falling.items():
-        wait = max(releases[key], damping(raisings.get(key, ())))
-        if status.finished is not None or now - since >= wait:
-            over = f"over: {raised[key].reason}"
-            out.append(_out(job, structs.replace(raised[key], state="cleared", reason=over, suggestion="", details="")))
-    new, asked = not_on_the_way(out, book.asked, now)
-    for alert in (ask.event for ask in new if isinstance(ask.event, Alert) and ask.event.state == "raised"):
-        raisings[alert.alert, alert.subject] = (*raisings.get((alert.alert, alert.subject), ()), now)
-    return PendingAlerts(rising, falling, releases, raisings, asked), new
+    found = {(finding.alert, finding.subject): finding for finding in findings}
+    found_since = {pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated}
+    found_since |= {pair: pending.found_since.get(pair, now) for pair in found}
+    due: dict[Key, Finding] = {}
+    for finding in sorted(found.values(), key=lambda finding: _PRECEDENCE[finding.alert]):
+        if now - found_since[finding.alert, finding.subject] >= finding.hold:
+            due[finding.alert.value.name, finding.subject] = finding
+
+    raised_at = _within_flap_window(pending.raised_at, now)
+    absent_since: dict[Key, float] = {}
+    releases: dict[Key, float] = {}
+    events = []
+    for key, alert in status.alerts.items():
+        active = _TYPES.get((alert.alert, alert.variant))
+        if active is None:  # Another version of reknit raised it, and no rule of this version would ever clear it.
+            events.append(_cleared(alert, "over"))
+            continue
+        if key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
+            events.append(_cleared(alert, "superseded"))
+            continue
+        due.pop(key, None)
+        current = found.get((active, alert.subject))
+        releases[key] = current.release if current is not None else pending.releases.get(key, 0.0)
+        if current is None and active in evaluated:
+            absent_since[key] = pending.absent_since.get(key, now)
+            release = max(releases[key], damping(raised_at.get(key, ())))
+            if status.finished is not None or now - absent_since[key] >= release:
+                events.append(_cleared(alert, "over"))
+    events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
+
+    publications = (Publication(event, alert_id(status.job, event)) for event in events)
+    new, in_flight = not_on_the_way(publications, pending.in_flight, now)
+    for publication in new:
+        if isinstance(event := publication.event, Alert) and event.state == "raised":
+            raised_at[event.alert, event.subject] = (*raised_at.get((event.alert, event.subject), ()), now)
+    return PendingAlerts(found_since, absent_since, releases, raised_at, in_flight), new
 
 
-def damping(raisings: tuple[float, ...]) -> float:
-    """Return the least release, in seconds, of an alert that was raised at these times of the flap window."""
-    extra = len(raisings) - FREE_FLAPS
-    return min(FIRST_DAMPING * 2.0 ** (extra - 1), MOST_DAMPING) if extra > 0 else 0.0
+def damping(raised_at: tuple[float, ...]) -> float:
+    """Return the minimum release time, in seconds, of an alert that was raised at these times in the flap window."""
+    extra = len(raised_at) - FREE_FLAPS
+    return min(FIRST_DAMPING * 2.0 ** (extra - 1), MAX_DAMPING) if extra > 0 else 0.0
 
 
-def _recent(raisings: Mapping[Key, tuple[float, ...]], now: float) -> dict[Key, tuple[float, ...]]:
-    recent = {key: tuple(t for t in times if now - t < FLAP_WINDOW) for key, times in raisings.items()}
+def _within_flap_window(raised_at: Mapping[Key, tuple[float, ...]], now: float) -> dict[Key, tuple[float, ...]]:
+    recent = {key: tuple(t for t in times if now - t < FLAP_WINDOW) for key, times in raised_at.items()}
     return {key: times for key, times in recent.items() if times}
 
 
-def _out(job: str, alert: Alert) -> Publication:
-    return Publication(alert, alert_id(job, alert))
+def _raised(finding: Finding, number: int) -> Alert:
+    definition = finding.alert.value
+    return Alert(
+        alert=definition.name,
+        variant=definition.variant,
+        severity=definition.severity,
+        subject=finding.subject,
+        state="raised",
+        number=number,
+        reason=finding.reason,
+        suggestion=finding.suggestion,
+        remedy=finding.remedy,
+        target=finding.target,
+        details=finding.details,
+    )
+
+
+def _cleared(alert: Alert, cause: str) -> Alert:
+    return structs.replace(alert, state="cleared", reason=f"{cause}: {alert.reason}", suggestion="", details="")

@@ -8,6 +8,7 @@ from reknit.config.scaling_goal import Goal, parse
 from reknit.events import NodesAsked
 from reknit.runtime.formatting import counted
 from reknit.service_runner.reducer_types import Publication
+from reknit.status.alerts import AlertType
 from reknit.status.status import GONE
 
 from .alerting import Finding
@@ -55,9 +56,8 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
     if more > 0 and not goal.act:
         suggestion += f", with {counted(more, 'more node')}"
     finding = Finding(
-        "scale",
+        AlertType.SCALING_RECOMMENDED,
         f"{choice.workers}-workers",
-        "info",
         choice.reason,
         suggestion,
         hold=UP if up else DOWN,
@@ -146,4 +146,4 @@ def asked_of_us(view: View, event: object) -> tuple[Wanted, ...]:
     return (Wanted(view.job, event.nodes, tuple(sorted(rooms(view))), spec, number),)
 
 
-RULES = (Rule(("scale",), scale, ends=True, hears=STEADY),)
+RULES = (Rule((AlertType.SCALING_RECOMMENDED,), scale, clears_at_end=True, heartbeat_seconds=STEADY),)

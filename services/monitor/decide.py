@@ -6,10 +6,10 @@ import dataclasses
 
 from reknit.events import Alert, Event, Pulse
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
-from reknit.status.alerts import silenced_until
+from reknit.status.alerts import AlertType, silenced_until
 
 from . import autoscaler
-from .alerting import Finding, weigh
+from .alerting import Finding, reconcile
 from .notifications import notification
 from .notifications.notification import Notification
 from .rules import RULES
@@ -83,11 +83,11 @@ def _look(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
         scalings = view.scalings.measured(view.fresh(now), view.status.slots, now)
         view = dataclasses.replace(view, scalings=scalings)
     findings: list[Finding] = []
-    judged: set[str] = set()
+    judged: set[AlertType] = set()
     for rule in ALL_RULES:
-        found = rule.found(view, now)
+        found = rule.evaluate(view, now)
         if found is not None:
             findings += found
             judged |= set(rule.alerts)
-    book, asks = weigh(view.book, view.status, findings, judged, now)
+    book, asks = reconcile(view.book, view.status, findings, judged, now)
     return dataclasses.replace(view, book=book, looked=now, due=False), (*asks, *autoscaler.nodes_due(view, now))

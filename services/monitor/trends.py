@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Iterable, Mapping
 
 from reknit.events import DrainAsked, Event, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.status.alerts import AlertType
 from reknit.status.status import Status
 
 # -------------------------------------------------------------------------------------------------------- Linear trends
@@ -137,7 +138,7 @@ def _broken_in(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tupl
 
 
 def _was_slow(event: DrainAsked) -> bool:
-    return event.alert.startswith("straggler-worsens/")
+    return event.alert.partition("/")[0] == AlertType.STRAGGLER_WORSENING.value.name
 
 
 def _incarnation(status: Status, worker: str) -> int:

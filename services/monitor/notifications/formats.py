@@ -144,7 +144,7 @@ def _labels(notice: Notification) -> dict[str, str]:
         "severity": alert.severity,
         "job_name": notice.job,
         "subject": alert.subject,
-    }
+    } | ({"variant": alert.variant} if alert.variant else {})
 
 
 def _annotations(notice: Notification) -> dict[str, str]:

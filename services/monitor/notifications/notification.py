@@ -30,6 +30,7 @@ class Notification:
         return {
             "job": self.job,
             "alert": alert.alert,
+            "variant": alert.variant,
             "subject": alert.subject,
             "number": alert.number,
             "state": alert.state,

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
+from reknit.status.alerts import AlertType
 
 from .rule import Rule
 
@@ -20,7 +21,7 @@ def failed(view: View, _now: float) -> Iterable[Finding]:
     if saving.failed:
         kept = f"the one of step {saving.step} is untouched" if saving.step >= 0 else "there is no other"
         hint = "the next one is taken as usual; if it is the disk: free space, permissions"
-        yield Finding("checkpoint-failed", view.job, "warning", f"a checkpoint failed: {saving.failed}; {kept}", hint)
+        yield Finding(AlertType.CHECKPOINT_FAILED, view.job, f"a checkpoint failed: {saving.failed}; {kept}", hint)
 
 
 def overdue(view: View, now: float) -> Iterable[Finding]:
@@ -39,7 +40,7 @@ def overdue(view: View, now: float) -> Iterable[Finding]:
         reason = f"no checkpoint for {steps} steps, one each {spec.checkpoint_every_steps} was asked for"
     if reason:
         hint = "reknit status shows whether one is in flight; a longer interval if a save takes that long"
-        yield Finding("checkpoint-overdue", view.job, "warning", reason, hint)
+        yield Finding(AlertType.CHECKPOINT_OVERDUE, view.job, reason, hint)
 
 
-RULES = (Rule(("checkpoint-failed",), failed), Rule(("checkpoint-overdue",), overdue))
+RULES = (Rule((AlertType.CHECKPOINT_FAILED,), failed), Rule((AlertType.CHECKPOINT_OVERDUE,), overdue))

@@ -10,6 +10,7 @@ from reknit.gossip.observers import count, observers
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import LINK_FAILURE_WINDOW
+from reknit.status.alerts import AlertType
 
 from . import remediation
 from .rule import Rule
@@ -19,7 +20,6 @@ from .rule import Rule
 # the job instead of one for each worker.
 
 
-ALERT = "heartbeats-missed"
 TIMEOUT = 15.0  # Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
 JOB_TIMEOUT = 10.0
 HEARTBEAT_RELEASE = 1.0
@@ -36,8 +36,8 @@ def _already_raised(view: View) -> Iterable[Finding]:
     """Keep the alerts of members and their nodes while the monitor cannot check their heartbeats."""
     subjects = {name for worker in view.status.members for name in (worker.worker, worker.node)}
     for (name, subject), alert in view.raised.items():
-        if name == ALERT and subject in subjects:
-            yield Finding(ALERT, subject, alert.severity, alert.reason, release=HEARTBEAT_RELEASE)
+        if name == AlertType.HEARTBEATS_MISSED.value.name and subject in subjects:
+            yield Finding(AlertType.HEARTBEATS_MISSED, subject, alert.reason, release=HEARTBEAT_RELEASE)
 
 
 def _workers(view: View, now: float) -> Iterable[Finding]:
@@ -49,7 +49,7 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
             phase = f" (last phase: {worker.pulse.phase})" if worker.pulse else ""
             reason = f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} s{phase}"
             hint = f"check that {worker.node} is reachable and that process {worker.pid} is running"
-            yield Finding(ALERT, worker.worker, "warning", reason, hint, release=HEARTBEAT_RELEASE)
+            yield Finding(AlertType.HEARTBEATS_MISSED, worker.worker, reason, hint, release=HEARTBEAT_RELEASE)
 
 
 def _agents(view: View, now: float) -> Iterable[Finding]:
@@ -59,14 +59,16 @@ def _agents(view: View, now: float) -> Iterable[Finding]:
         if node.up and node.node in needed and now - max(node.heard or 0.0, view.listening or 0.0) > TIMEOUT:
             reason = f"no heartbeat from the agent of {node.node} for more than {TIMEOUT:.0f} s"
             hint = f"check that {node.host or node.node} is reachable and that its agent is running"
-            yield Finding(ALERT, node.node, "warning", reason, hint, release=HEARTBEAT_RELEASE)
+            yield Finding(AlertType.HEARTBEATS_MISSED, node.node, reason, hint, release=HEARTBEAT_RELEASE)
 
 
 def _job(view: View, now: float) -> Iterable[Finding]:
     if _running(view) and view.status.members and view.deaf(now) and view.since_listening(now) > JOB_TIMEOUT:
         reason = f"no heartbeat from any worker for more than {JOB_TIMEOUT:.0f} s"
         hint = "check the broker and the network between it and the workers; training continues without the broker"
-        yield Finding(ALERT, view.job, "warning", reason, hint, hold=JOB_TIMEOUT - 2.0, release=HEARTBEAT_RELEASE)
+        yield Finding(
+            AlertType.HEARTBEATS_MISSED, view.job, reason, hint, hold=JOB_TIMEOUT - 2.0, release=HEARTBEAT_RELEASE
+        )
 
 
 def _running(view: View) -> bool:
@@ -100,8 +102,7 @@ def _unreachable(view: View, now: float) -> Iterable[Finding]:
             if name in heard:
                 reasons[name] = f"{', '.join(by)} cannot reach {name}; it is not evicted, because its heartbeats arrive"
     return [
-        Finding("node-unreachable", name, "warning", reason, _HINT, UNREACHABLE_HOLD)
-        for name, reason in reasons.items()
+        Finding(AlertType.NODE_UNREACHABLE, name, reason, _HINT, UNREACHABLE_HOLD) for name, reason in reasons.items()
     ]
 
 
@@ -131,11 +132,11 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
         if at_fault
         else remediation.Remediation(suggestion=look, remedy="", target="")
     )
-    yield Finding("link-errors", worst, "warning", reason, **cure, release=LINK_RELEASE)
+    yield Finding(AlertType.LINK_ERRORS, worst, reason, **cure, release=LINK_RELEASE)
 
 
 RULES = (
-    Rule((ALERT,), _missed_heartbeats, ends=True),
-    Rule(("node-unreachable",), _unreachable, ends=True, hears=0.0),
-    Rule(("link-errors",), _link_errors, ends=True),
+    Rule((AlertType.HEARTBEATS_MISSED,), _missed_heartbeats, clears_at_end=True),
+    Rule((AlertType.NODE_UNREACHABLE,), _unreachable, clears_at_end=True, heartbeat_seconds=0.0),
+    Rule((AlertType.LINK_ERRORS,), _link_errors, clears_at_end=True),
 )

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
+from reknit.status.alerts import AlertType
 from reknit.status.exit_status import last_line
 
 from .rule import Rule
@@ -24,14 +25,14 @@ def failed(view: View, now: float) -> Iterable[Finding]:
             return
         restarted = world.status == "running" and all(m.incarnation != failure.incarnation for m in world.members)
         if not restarted or (failure.worker in world.removed and now - status.began < RECOVERED_AFTER):
-            yield Finding("worker-failed", failure.worker, "warning", failure.error, details=failure.traceback)
+            yield Finding(AlertType.WORKER_FAILED, failure.worker, failure.error, details=failure.traceback)
         return
     for name, event in view.incidents.failed.items():
         where = f" in step {event.step}" if event.step >= 0 else ""
         slot = f", slot {event.slot}" if event.slot >= 0 else ""
         exit_ = view.incidents.exited.get(name)
         hint = f"whole traceback: {exit_.log}" if exit_ and exit_.log else "reknit events --area worker"
-        yield Finding("worker-failed", name, "warning", f"{name} failed{where}{slot}: {last_line(event)}", hint)
+        yield Finding(AlertType.WORKER_FAILED, name, f"{name} failed{where}{slot}: {last_line(event)}", hint)
 
 
 def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
@@ -39,7 +40,7 @@ def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
     for name, event in view.incidents.exited.items():
         if event.out_of_memory:
             reason = f"{name} on {event.node} was killed for memory after step {event.last_step}"
-            yield Finding("out-of-memory", name, "critical", reason, "fewer workers a node, or a smaller micro-batch")
+            yield Finding(AlertType.OUT_OF_MEMORY, name, reason, "fewer workers a node, or a smaller micro-batch")
 
 
 def budget(view: View, _now: float) -> Iterable[Finding]:
@@ -50,7 +51,7 @@ def budget(view: View, _now: float) -> Iterable[Finding]:
     most, used = status.spec.max_restarts, status.world.restarts
     if used and used >= math.ceil(NEARLY_SPENT * most):
         reason = f"{used} of {most} restarts are spent; when all are, the job fails"
-        yield Finding("restart-budget", view.job, "warning", reason, "find out why workers die: reknit events")
+        yield Finding(AlertType.RESTART_BUDGET_LOW, view.job, reason, "find out why workers die: reknit events")
 
 
 def job_failed(view: View, _now: float) -> Iterable[Finding]:
@@ -58,12 +59,12 @@ def job_failed(view: View, _now: float) -> Iterable[Finding]:
     end = view.status.finished
     if end is not None and end.outcome == "failed":
         root = f" (it began at {end.root_worker})" if end.root_worker else ""
-        yield Finding("job-failed", view.job, "critical", f"{end.reason}{root}", "fix the cause and run it again")
+        yield Finding(AlertType.JOB_FAILED, view.job, f"{end.reason}{root}", "fix the cause and run it again")
 
 
 RULES = (
-    Rule(("worker-failed",), failed),
-    Rule(("out-of-memory",), out_of_memory),
-    Rule(("restart-budget",), budget),
-    Rule(("job-failed",), job_failed),
+    Rule((AlertType.WORKER_FAILED,), failed),
+    Rule((AlertType.OUT_OF_MEMORY,), out_of_memory),
+    Rule((AlertType.RESTART_BUDGET_LOW,), budget),
+    Rule((AlertType.JOB_FAILED,), job_failed),
 )

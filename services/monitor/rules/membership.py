@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
+from reknit.status.alerts import AlertType
 from reknit.status.json_report import learning_in_words
 from reknit.status.worker_counts import TO_GET_ONE
 
@@ -33,16 +34,16 @@ def _lost(view: View, _now: float) -> Iterable[Finding]:
         if worker in view.status.apart:
             where = f"{worker} on {known.node}" if known is not None else worker
             hint = "check the network between its host and the other hosts; the worker rejoins automatically"
-            yield Finding("worker-lost", worker, "warning", f"{where} is running but partitioned: {reason}", hint)
+            yield Finding(AlertType.WORKER_PARTITIONED, worker, f"{where} is running but partitioned: {reason}", hint)
         elif not go_on or node is None or node.up:
-            yield Finding("worker-lost", worker, "info", reason, "reknit events --area worker shows how it ended")
+            yield Finding(AlertType.WORKER_LOST, worker, reason, "reknit events --area worker shows how it ended")
 
 
 def _syncing(view: View, _now: float) -> Iterable[Finding]:
     """A worker has come and is still receiving state, beside the ring or in it."""
     for name, worker in view.status.workers.items():
         if worker.state == "learning":
-            yield Finding("worker-joined", name, "info", f"{name} joined and is receiving state")
+            yield Finding(AlertType.WORKER_SYNCING, name, f"{name} joined and is receiving state")
 
 
 def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
@@ -52,7 +53,7 @@ def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
             where = learning_in_words(worker, view.status.committed)
             reason = f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {where}"
             hint = "see its log; it must receive the state and apply results faster than the ring makes them"
-            yield Finding("not-caught-up", name, "warning", reason, hint, hold=SYNC_SECONDS)
+            yield Finding(AlertType.SYNC_STALLED, name, reason, hint, hold=SYNC_SECONDS)
 
 
 def _changed(view: View, _now: float) -> Iterable[Finding]:
@@ -61,7 +62,7 @@ def _changed(view: View, _now: float) -> Iterable[Finding]:
         world = view.status.world
         assert world is not None
         if not world.added and view.status.lost.keys().isdisjoint(world.removed):
-            yield Finding("world-changed", view.job, "info", f"generation {world.generation}: {world.reason}")
+            yield Finding(AlertType.JOB_RECOVERING, view.job, f"generation {world.generation}: {world.reason}")
 
 
 def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
@@ -72,9 +73,7 @@ def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
         usual = max((p.step_seconds for w in view.status.members if (p := w.pulse) is not None), default=0.0)
         hold = max(RECOVERY_SECONDS, RECOVERY_STEPS * usual)
         reason = f"no step was committed in generation {world.generation} for {hold:.0f} s ({world.reason})"
-        yield Finding(
-            "recovery-stalled", view.job, "warning", reason, "reknit status shows what each worker does", hold
-        )
+        yield Finding(AlertType.RECOVERY_STALLED, view.job, reason, "reknit status shows what each worker does", hold)
 
 
 def _paused(view: View, _now: float) -> Iterable[Finding]:
@@ -89,9 +88,11 @@ def _paused(view: View, _now: float) -> Iterable[Finding]:
         reason = f"paused: waiting for {world.awaiting}" if world.awaiting else f"paused: {world.reason}"
         if status.lost:
             # a node that was lost long ago is no reason to alarm while the others leave as they were asked to
-            yield Finding("job-below-min", view.job, "critical", reason, TO_GET_ONE, hold=LEAVING_SECONDS)
+            yield Finding(
+                AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, view.job, reason, TO_GET_ONE, hold=LEAVING_SECONDS
+            )
         else:
-            yield Finding("job-below-min", view.job, "warning", reason, TO_GET_ONE, hold=WAIT_SECONDS)
+            yield Finding(AlertType.INSUFFICIENT_WORKERS, view.job, reason, TO_GET_ONE, hold=WAIT_SECONDS)
 
 
 def _quarantined(view: View, now: float) -> Iterable[Finding]:
@@ -101,7 +102,7 @@ def _quarantined(view: View, now: float) -> Iterable[Finding]:
         if node.up and kept:
             longest = max(kept, key=lambda told: told.until)
             hint = "reknit status --nodes shows until when; look at the machine and at the logs of its workers"
-            yield Finding("node-quarantined", name, "warning", f"{name}: {longest.reason}", hint)
+            yield Finding(AlertType.NODE_QUARANTINED, name, f"{name}: {longest.reason}", hint)
 
 
 def _is_recovering(view: View) -> bool:
@@ -128,16 +129,16 @@ def _flapping(view: View, now: float) -> Iterable[Finding]:
             continue
         reason = f"{name} comes and goes: it was there {told.count} times"
         cure = remediation.drain(view, name, f"look at the machine of {name}, or leave it out")
-        yield Finding("node-flaps", name, "warning", reason, **cure, release=FLAPPING_RELEASE)
+        yield Finding(AlertType.NODE_FLAPPING, name, reason, **cure, release=FLAPPING_RELEASE)
 
 
 RULES = (
-    Rule(("worker-lost",), _lost),
-    Rule(("worker-joined",), _syncing, ends=True),
-    Rule(("not-caught-up",), _sync_stalled, ends=True),
-    Rule(("world-changed",), _changed),
-    Rule(("recovery-stalled",), _recovery_stalled),
-    Rule(("job-below-min",), _paused),
-    Rule(("node-quarantined",), _quarantined, ends=True),
-    Rule(("node-flaps",), _flapping, ends=True),
+    Rule((AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED), _lost),
+    Rule((AlertType.WORKER_SYNCING,), _syncing, clears_at_end=True),
+    Rule((AlertType.SYNC_STALLED,), _sync_stalled, clears_at_end=True),
+    Rule((AlertType.JOB_RECOVERING,), _changed),
+    Rule((AlertType.RECOVERY_STALLED,), _recovery_stalled),
+    Rule((AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE), _paused),
+    Rule((AlertType.NODE_QUARANTINED,), _quarantined, clears_at_end=True),
+    Rule((AlertType.NODE_FLAPPING,), _flapping, clears_at_end=True),
 )

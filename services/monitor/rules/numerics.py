@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from reknit.events import SlotNotFinite, StepNotFinite, WorkerDiverged
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
+from reknit.status.alerts import AlertType
 from reknit.status.json_report import inexact_in_words
 
 from .rule import Rule
@@ -41,12 +42,12 @@ def _diverged(view: View, _now: float) -> Iterable[Finding]:
     for event in view.incidents.diverged.values():
         if event.what in _REFUSED:
             reason = f"{event.worker} on {event.node} {_REFUSED[event.what]} (step {event.step}); it was put out"
-            yield Finding("worker-diverged", event.worker, "critical", reason, _HINTS[event.what])
+            yield Finding(AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.what])
             continue
         hint = f"once can happen; if {event.node} does it again, test its memory"
         if event.by == "script":
             hint = "see its log; if it does so again it is put out. " + _SHARED
-        yield Finding("worker-diverged", event.worker, "warning", f"{_told(event)}; it learns anew", hint)
+        yield Finding(AlertType.WORKER_DIVERGED, event.worker, f"{_told(event)}; it learns anew", hint)
 
 
 def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
@@ -56,7 +57,7 @@ def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
             steps = ", ".join(str(e.step) for e in events)
             reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps}): bad memory is likely"
             hint = f"take it out: reknit drain {node}; then test its memory (memtest86+, edac-util, rasdaemon)"
-            yield Finding("node-diverges", node, "critical", reason, hint)
+            yield Finding(AlertType.REPEATED_DIVERGENCE, node, reason, hint)
 
 
 def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
@@ -64,7 +65,7 @@ def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
     for worker, difference in view.status.inexact.items():
         reason = f"the run is not exact: {inexact_in_words(worker, difference)}"
         hint = "without --numerics relaxed it would be refused" if worker else ""
-        yield Finding("run-not-exact", worker or view.job, "warning", reason, hint)
+        yield Finding(AlertType.RUN_NONDETERMINISTIC, worker or view.job, reason, hint)
 
 
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
@@ -74,7 +75,7 @@ def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
         what = f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
         reason = f"{event.worker} measured {what} otherwise than others: {event.detail} (there: {event.first})"
         hint = "measure must give the same for the same weights and samples: no state of its own, no clock, no file"
-        yield Finding("evaluation-differs", event.worker, "critical", reason, hint)
+        yield Finding(AlertType.EVALUATION_MISMATCH, event.worker, reason, hint)
 
 
 def _told(event: WorkerDiverged) -> str:
@@ -101,7 +102,7 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
         reason = f"the loss is not finite{value} since step {status.not_finite}{_from(first)}"
         where = f"; the newest checkpoint is of step {status.saving.step}" if status.saving.step >= 0 else ""
         hint = f"stop and look at the samples and the learning rate of that step{where}"
-        yield Finding("loss-not-finite", view.job, "critical", reason, hint)
+        yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
 
 
 def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
@@ -111,7 +112,7 @@ def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
         newest = told[1]
         reason = f"the gradient of step {newest.step} is not finite{_from(newest)}"
         hint = "with a GradScaler that is usual now and then; without one the weights are spoilt"
-        yield Finding("gradient-not-finite", view.job, "info", reason, hint, release=CALM)
+        yield Finding(AlertType.NON_FINITE_GRADIENT, view.job, reason, hint, release=CALM)
 
 
 def _from(event: StepNotFinite | None) -> str:
@@ -129,10 +130,10 @@ def _slot(slot: SlotNotFinite) -> str:
 
 
 RULES = (
-    Rule(("worker-diverged",), _diverged),
-    Rule(("node-diverges",), _repeated_divergence),
-    Rule(("run-not-exact",), _nondeterministic, ends=True),
-    Rule(("evaluation-differs",), _evaluation_mismatch),
-    Rule(("loss-not-finite",), _non_finite_loss),
-    Rule(("gradient-not-finite",), _non_finite_gradient),
+    Rule((AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED), _diverged),
+    Rule((AlertType.REPEATED_DIVERGENCE,), _repeated_divergence),
+    Rule((AlertType.RUN_NONDETERMINISTIC,), _nondeterministic, clears_at_end=True),
+    Rule((AlertType.EVALUATION_MISMATCH,), _evaluation_mismatch),
+    Rule((AlertType.NON_FINITE_LOSS,), _non_finite_loss),
+    Rule((AlertType.NON_FINITE_GRADIENT,), _non_finite_gradient),
 )

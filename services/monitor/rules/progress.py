@@ -12,6 +12,7 @@ from reknit.events import WorkerHeartbeat
 from reknit.run.hangs import find_hang
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
+from reknit.status.alerts import AlertType
 
 from .rule import Rule
 
@@ -25,7 +26,7 @@ def frozen(view: View, _now: float) -> Iterable[Finding]:
     for name, worker in view.status.workers.items():
         if worker.stuck and worker.state not in ("dead", "finished"):
             reason = f"{name} (pid {worker.pid} on {worker.node}) does not run: {worker.stuck}"
-            yield Finding("worker-stuck", name, "warning", reason, f"kill -CONT {worker.pid} if it was stopped by hand")
+            yield Finding(AlertType.WORKER_STUCK, name, reason, f"kill -CONT {worker.pid} if it was stopped by hand")
 
 
 def waited_for(view: View, now: float) -> Iterable[Finding] | None:
@@ -33,7 +34,7 @@ def waited_for(view: View, now: float) -> Iterable[Finding] | None:
     if view.status.finished is not None or view.status.world is None or view.status.world.status != "running":
         return ()
     if view.status.mode != "ring":
-        return ()  # Restart mode has no steps to watch. See the rule `rank-hung`.
+        return ()  # Restart mode has no steps to watch. See `hung_rank`.
     if view.deaf(now) or view.since_listening(now) < STUCK_AFTER / 12:
         return None
     limit = _limit(view)
@@ -43,9 +44,8 @@ def waited_for(view: View, now: float) -> Iterable[Finding] | None:
     waiting = [p.worker for p in pulses if p.phase == "reduce"]
     findings = [
         Finding(
-            "no-progress",
+            AlertType.NO_PROGRESS,
             p.worker,
-            "critical",
             f"{p.worker} is in step {p.step}, phase {p.phase}, for {p.in_phase:.0f} s; "
             f"{', '.join(w for w in waiting if w != p.worker)} wait for it",
             _todo(p.phase),
@@ -67,7 +67,7 @@ def _slow_evaluations(pulses: Iterable[WorkerHeartbeat], limit: float) -> Iterab
         if pulse.phase == "evaluate" and pulse.in_phase > limit:
             reason = f"{pulse.worker} has spent {pulse.in_phase:.0f} s on one evaluation batch after step {pulse.step}"
             hint = "inspect it with py-spy dump; the other workers continue without it"
-            yield Finding("no-progress", pulse.worker, "warning", reason, hint)
+            yield Finding(AlertType.SLOW_USER_CODE, pulse.worker, reason, hint)
 
 
 def hung_rank(view: View, now: float) -> Iterable[Finding]:
@@ -81,9 +81,7 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     if hang is None:
         return ()
     suggestion = "a long evaluation or save looks the same; to restart hung jobs automatically, set --stuck-after"
-    return [
-        Finding("rank-hung", members[hang.rank].worker, "warning", hang.description, suggestion, details=hang.stack)
-    ]
+    return [Finding(AlertType.RANK_HUNG, members[hang.rank].worker, hang.description, suggestion, details=hang.stack)]
 
 
 def _todo(phase: str) -> str:
@@ -106,10 +104,10 @@ def _nobody_moves(view: View, now: float, limit: float, *, between_steps: bool) 
             f"all workers are in the script's own code after step {status.committed - 1}, for more than {limit:.0f} s"
         )
         todo = "an evaluation or a save that takes its time; else look where they are (py-spy dump)"
-        return [Finding("no-progress", view.job, "warning", reason, todo)]
+        return [Finding(AlertType.SLOW_USER_CODE, view.job, reason, todo)]
     what = "the first step has not been" if first else f"no step has been (the last was {status.committed - 1})"
     reason = f"{what} committed for more than {limit:.0f} s"
-    return [Finding("no-progress", view.job, "critical", reason, "reknit status shows the phase of each worker")]
+    return [Finding(AlertType.NO_PROGRESS, view.job, reason, "reknit status shows the phase of each worker")]
 
 
 def _limit(view: View) -> float:
@@ -117,7 +115,7 @@ def _limit(view: View) -> float:
 
 
 RULES = (
-    Rule(("worker-stuck",), frozen, ends=True),
-    Rule(("no-progress",), waited_for),
-    Rule(("rank-hung",), hung_rank, ends=True, hears=0.0),
+    Rule((AlertType.WORKER_STUCK,), frozen, clears_at_end=True),
+    Rule((AlertType.SLOW_USER_CODE, AlertType.NO_PROGRESS), waited_for),
+    Rule((AlertType.RANK_HUNG,), hung_rank, clears_at_end=True, heartbeat_seconds=0.0),
 )

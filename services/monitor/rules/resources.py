@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, runs_out
+from reknit.status.alerts import AlertType
 
 from . import remediation
 from .rule import Rule
@@ -49,7 +50,7 @@ def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Fin
             f"about {lasts}"
         )
         cure = remediation.replace(view, fastest, "look for what the script keeps from step to step")
-        yield Finding("memory-growth", fastest, "warning", reason, **cure, hold=min(HOLD, left / 10), release=RELEASE)
+        yield Finding(AlertType.MEMORY_GROWTH, fastest, reason, **cure, hold=min(HOLD, left / 10), release=RELEASE)
 
 
 def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
@@ -59,7 +60,7 @@ def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
         if share >= STILL:
             reason = f"{name} stands still {share:.0%} of the time for want of memory"
             cure = remediation.drain(view, name, f"see what else runs on {name}, or give it fewer workers")
-            yield Finding("memory-pressure", name, "warning", reason, **cure, hold=STILL_FOR, release=RELEASE)
+            yield Finding(AlertType.MEMORY_PRESSURE, name, reason, **cure, hold=STILL_FOR, release=RELEASE)
 
 
 # ----------------------------------------------------------------------------------------------------------- Disk space
@@ -79,7 +80,7 @@ def _disk_space_low(view: View, _now: float) -> Iterable[Finding]:
         cure = remediation.drain(view, node, by_hand)
         if not others:
             cure = remediation.Remediation(suggestion=by_hand, remedy="", target="")
-        yield Finding("disk-filling", node, "warning", reason, **cure, hold=HOLD, release=RELEASE)
+        yield Finding(AlertType.DISK_SPACE_LOW, node, reason, **cure, hold=HOLD, release=RELEASE)
 
 
 def _full_soon(view: View, node: str) -> str:
@@ -99,7 +100,7 @@ def _full_soon(view: View, node: str) -> str:
 
 
 RULES = (
-    Rule(("memory-growth",), _memory_growth, ends=True, hears=MIN_TREND_SECONDS),
-    Rule(("memory-pressure",), _memory_pressure, ends=True, hears=MIN_TREND_SECONDS),
-    Rule(("disk-filling",), _disk_space_low, ends=True, hears=MIN_TREND_SECONDS),
+    Rule((AlertType.MEMORY_GROWTH,), _memory_growth, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
+    Rule((AlertType.MEMORY_PRESSURE,), _memory_pressure, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
+    Rule((AlertType.DISK_SPACE_LOW,), _disk_space_low, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
 )

@@ -1,4 +1,4 @@
-"""What a rule is: a look at the view, and when it can tell."""
+"""The type of an alert rule."""
 
 from __future__ import annotations
 
@@ -7,23 +7,31 @@ from collections.abc import Callable, Iterable
 
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-
-Look = Callable[[View, float], Iterable[Finding] | None]  # (view, monotonic now) -> as `Rule.found`
+from reknit.status.alerts import AlertType
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rule:
-    """One rule and the names of the alerts that only it raises and clears."""
+    """A function that checks a job for some conditions.
 
-    alerts: tuple[str, ...]
-    look: Look
-    ends: bool = False  # what it finds is over with the run
-    hears: float | None = None  # seconds of heartbeats without which it cannot tell; None: it needs none
+    Attributes:
+        alerts: The alerts that this rule, and no other, raises and clears.
+        check: Takes the job's state and the monotonic time. Returns the findings, or None if it lacks information.
+        clears_at_end: Whether the alerts are cleared when the run finishes.
+        heartbeat_seconds: For how long the monitor must have received heartbeats before it can evaluate the rule.
+            None if the rule does not depend on heartbeats.
+    """
 
-    def found(self, view: View, now: float) -> Iterable[Finding] | None:
-        """What is true now; None: it cannot be told at present, raised alerts stay as they are."""
-        if self.ends and view.status.finished is not None:
+    alerts: tuple[AlertType, ...]
+    check: Callable[[View, float], Iterable[Finding] | None]
+    clears_at_end: bool = False
+    heartbeat_seconds: float | None = None
+
+    def evaluate(self, view: View, now: float) -> Iterable[Finding] | None:
+        """Return the conditions that hold now, or None if that is unknown and the alerts must stay unchanged."""
+        if self.clears_at_end and view.status.finished is not None:
             return ()
-        if self.hears is not None and (view.deaf(now) or view.since_listening(now) < self.hears):
+        needed = self.heartbeat_seconds
+        if needed is not None and (view.deaf(now) or view.since_listening(now) < needed):
             return None
-        return self.look(view, now)
+        return self.check(view, now)

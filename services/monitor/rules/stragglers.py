@@ -15,6 +15,7 @@ from reknit.sampling.micro_batch_assignment import soonest
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import SAMPLE_INTERVAL
+from reknit.status.alerts import AlertType
 
 from . import remediation
 from .rule import Rule
@@ -49,7 +50,7 @@ def slowness(view: View, now: float) -> dict[str, float]:
 def _straggler(view: View, now: float) -> Iterable[Finding]:
     """A worker computes much slower than the others."""
     for worker, (own, usual) in _compute_times(view, now).items():
-        limit = CLEAR_AT if ("straggler", worker) in view.raised else RAISE_AT
+        limit = CLEAR_AT if (AlertType.STRAGGLER.value.name, worker) in view.raised else RAISE_AT
         if own <= limit * usual or own - usual < LEAST_SECONDS:
             continue
         node, speed = view.status.workers[worker].node, _said(view, worker)
@@ -61,7 +62,7 @@ def _straggler(view: View, now: float) -> Iterable[Finding]:
             f"see what else runs on {node}; the plan gives it fewer slots meanwhile. "
             f"If that machine is just slower, start it with --label speed={speed * usual / own:.1g}"
         )
-        yield Finding("straggler", worker, "warning", reason, hint, hold=HOLD, release=RELEASE)
+        yield Finding(AlertType.STRAGGLER, worker, reason, hint, hold=HOLD, release=RELEASE)
 
 
 def _seconds(view: View, now: float) -> dict[str, float]:
@@ -82,7 +83,7 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
         return  # not everybody was heard
     each = list(seconds.values())
     takes, ideal = soonest(slots, each), slots / sum(1 / took for took in each)
-    wasted = WASTED if ("uneven-slots", view.job) not in view.raised else WASTED / 2
+    wasted = WASTED if (AlertType.LOAD_IMBALANCE.value.name, view.job) not in view.raised else WASTED / 2
     if takes - ideal < max(LEAST_WASTED, wasted * takes):
         return
     enough, samples = (takes + ideal) / 2, terms.micro_batch
@@ -100,7 +101,7 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
             f"{counted(slots, 'slot')} cannot be shared out well among {counted(len(each), 'worker')} like these: "
             f"they wait for each other {1 - ideal / takes:.0%} of the {takes * 1e3:.0f} ms that a step is computed"
         )
-        yield Finding("uneven-slots", view.job, "info", reason, "; or ".join(hints), hold=3 * HOLD, release=3 * HOLD)
+        yield Finding(AlertType.LOAD_IMBALANCE, view.job, reason, "; or ".join(hints), hold=3 * HOLD, release=3 * HOLD)
 
 
 def median_without(ordered: list[float], value: float) -> float:
@@ -139,11 +140,11 @@ def _worsening(view: View, _now: float) -> Iterable[Finding]:
         see = f"see what else runs on {known.node}, and whether its processor is hot"
         helped = known.node not in view.signs.replaced  # another process there was as slow: it is the machine
         cure = remediation.replace(view, worker, see) if helped else remediation.drain(view, known.node, see)
-        yield Finding("straggler-worsens", worker, "warning", reason, **cure, hold=HOLD, release=WORSENING_RELEASE)
+        yield Finding(AlertType.STRAGGLER_WORSENING, worker, reason, **cure, hold=HOLD, release=WORSENING_RELEASE)
 
 
 RULES = (
-    Rule(("straggler",), _straggler, ends=True, hears=HOLD),
-    Rule(("uneven-slots",), _load_imbalance, ends=True, hears=HOLD),
-    Rule(("straggler-worsens",), _worsening, ends=True, hears=SAMPLE_INTERVAL),
+    Rule((AlertType.STRAGGLER,), _straggler, clears_at_end=True, heartbeat_seconds=HOLD),
+    Rule((AlertType.LOAD_IMBALANCE,), _load_imbalance, clears_at_end=True, heartbeat_seconds=HOLD),
+    Rule((AlertType.STRAGGLER_WORSENING,), _worsening, clears_at_end=True, heartbeat_seconds=SAMPLE_INTERVAL),
 )

@@ -21,6 +21,7 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     """What would help; "": nothing that the cluster can do. Membership does it where the job wants that."""
     target: str = ""  # worker or node of the remedy; of `scale` the number of workers
     details: str = ""  # Further lines, such as a Python stack.
+    variant: str = ""  # The form or stage of the condition. See `reknit.status.alerts.AlertType`.
 
     @property
     def incident(self) -> str:

@@ -21,7 +21,7 @@ from reknit.status.worker_counts import TO_GET_ONE, headcount, in_words
 
 from .output import Colour
 
-_TOLD_ELSEWHERE = frozenset({"job-failed", "worker-failed", "job-below-min", "checkpoint-failed"})
+_TOLD_ELSEWHERE = frozenset({"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed"})
 """Alerts that say again what a world's or a checkpoint's line, the worker's own traceback or the summary says."""
 
 MODE_LINES = {
@@ -29,7 +29,7 @@ MODE_LINES = {
     "ring": "ring mode: after a failure, the other workers finish the current step, and no step is lost",
 }
 
-_ADVICE = frozenset({"uneven-slots"})  # alerts that are worth a line though nothing is wrong
+_ADVICE = frozenset({"load-imbalance"})  # alerts that are worth a line though nothing is wrong
 
 
 def underway(status: Status) -> bool:

@@ -1,8 +1,9 @@
-"""Alerts of a job: which are raised, which are silenced, and those of a kind as one. Pure, as `status` is."""
+"""The declarations of all alerts, and pure functions that track, silence and group the alerts of a job."""
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Iterable
 from typing import Any, Literal
 
@@ -11,52 +12,292 @@ from reknit.runtime.formatting import some
 
 from .status import Key, Status
 
-ALL = "all"  # in place of an alert's name in a silence: whatever is raised
-NAMES = (
-    "checkpoint-failed",
-    "checkpoint-overdue",
-    "disk-filling",
-    "evaluation-differs",
-    "gradient-not-finite",
-    "heartbeats-missed",
-    "job-below-min",
-    "job-failed",
-    "link-errors",
-    "loss-not-finite",
-    "memory-growth",
-    "memory-pressure",
-    "no-progress",
-    "node-diverges",
-    "node-flaps",
-    "node-quarantined",
-    "node-unreachable",
-    "not-caught-up",
-    "out-of-memory",
-    "rank-hung",
-    "recovery-stalled",
-    "restart-budget",
-    "run-not-exact",
-    "scale",
-    "straggler",
-    "straggler-worsens",
-    "uneven-slots",
-    "worker-diverged",
-    "worker-failed",
-    "worker-joined",
-    "worker-lost",
-    "worker-stuck",
-    "world-changed",
-)
-"""All alerts that the monitor's rules may raise: one may be silenced before it ever was."""
+Severity = Literal["info", "warning", "critical"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class AlertDefinition:
+    """The declaration of an alert, or of one variant of an alert."""
+
+    name: str  # The name that silences and routing rules match.
+    variant: str = ""  # Distinguishes the forms or stages of one condition.
+    severity: Severity
+    description: str  # One sentence that states when the alert is raised.
+    action: str  # What to do in general. A raised alert can carry a more specific suggestion.
+
+
+class AlertType(enum.Enum):
+    """Every alert that the monitor can raise. The rules that detect them are in `services/monitor/rules/`.
+
+    At most one variant of an alert is active for a subject. A variant supersedes those that are declared before it.
+    """
+
+    # Failures
+    JOB_FAILED = AlertDefinition(
+        name="job-failed",
+        severity="critical",
+        description="The run failed.",
+        action="Fix the error that the alert names, and run the job again.",
+    )
+    WORKER_FAILED = AlertDefinition(
+        name="worker-failed",
+        severity="warning",
+        description="The script raised an exception in a worker, or a rank failed.",
+        action="Read the traceback in the worker's log.",
+    )
+    OUT_OF_MEMORY = AlertDefinition(
+        name="out-of-memory",
+        severity="critical",
+        description="The kernel killed a worker because its node ran out of memory.",
+        action="Run fewer workers per node, or use a smaller micro-batch.",
+    )
+    RESTART_BUDGET_LOW = AlertDefinition(
+        name="restart-budget-low",
+        severity="warning",
+        description="The job has used at least 80% of `--max-restarts`.",
+        action="Find out why the workers fail with `reknit events`.",
+    )
+
+    # Membership
+    WORKER_LOST = AlertDefinition(
+        name="worker-lost",
+        severity="info",
+        description="A worker left the job unexpectedly and has not been replaced yet.",
+        action="See how it exited with `reknit events --area worker`.",
+    )
+    WORKER_PARTITIONED = AlertDefinition(
+        name="worker-lost",
+        variant="partitioned",
+        severity="warning",
+        description="A running worker was evicted because a network partition separates it from the other workers.",
+        action="Check the network between the hosts. The worker rejoins automatically.",
+    )
+    WORKER_SYNCING = AlertDefinition(
+        name="worker-syncing",
+        severity="info",
+        description="A joining worker is receiving the training state.",
+        action="No action is needed.",
+    )
+    SYNC_STALLED = AlertDefinition(
+        name="worker-syncing",
+        variant="stalled",
+        severity="warning",
+        description="A joining worker has not caught up within 120 seconds.",
+        action="Check the worker's log and its network bandwidth.",
+    )
+    JOB_RECOVERING = AlertDefinition(
+        name="job-recovering",
+        severity="info",
+        description="The ring was rebuilt although no worker failed or joined, and it has not committed a step yet.",
+        action="No action is needed.",
+    )
+    RECOVERY_STALLED = AlertDefinition(
+        name="job-recovering",
+        variant="stalled",
+        severity="warning",
+        description="No step was committed for 10 seconds after a membership change, or for three step times if "
+        "that is longer.",
+        action="Check the phase of each worker with `reknit status`.",
+    )
+    INSUFFICIENT_WORKERS = AlertDefinition(
+        name="insufficient-workers",
+        severity="warning",
+        description="The job has been paused for 60 seconds because too few workers have joined or remained.",
+        action="Start more nodes.",
+    )
+    INSUFFICIENT_WORKERS_AFTER_FAILURE = AlertDefinition(
+        name="insufficient-workers",
+        variant="after-failure",
+        severity="critical",
+        description="The job has been paused for 5 seconds because failures left it with too few workers.",
+        action="Restart or replace the failed nodes.",
+    )
+    NODE_QUARANTINED = AlertDefinition(
+        name="node-quarantined",
+        severity="warning",
+        description="New workers of a node are temporarily not admitted, because the node or its workers failed "
+        "repeatedly.",
+        action="Check the machine and the logs of its workers.",
+    )
+    NODE_FLAPPING = AlertDefinition(
+        name="node-quarantined",
+        variant="flapping",
+        severity="warning",
+        description="A node has left and rejoined so often that it is quarantined for at least 20 seconds.",
+        action="Drain the node and check the machine.",
+    )
+
+    # Connectivity
+    HEARTBEATS_MISSED = AlertDefinition(
+        name="heartbeats-missed",
+        severity="warning",
+        description="A worker or an agent has sent no heartbeat for 15 seconds, or the whole job has sent none for "
+        "10 seconds.",
+        action="Check that the process is running and that it can reach the broker.",
+    )
+    NODE_UNREACHABLE = AlertDefinition(
+        name="node-unreachable",
+        severity="warning",
+        description="A node sends heartbeats, but cannot exchange gossip with its neighbors.",
+        action="Allow UDP traffic between the nodes.",
+    )
+    LINK_ERRORS = AlertDefinition(
+        name="link-errors",
+        severity="warning",
+        description="The connections of a node broke three times within ten minutes, although no worker failed.",
+        action="Check the node's network, or drain the node.",
+    )
+
+    # Progress
+    WORKER_STUCK = AlertDefinition(
+        name="worker-stuck",
+        severity="warning",
+        description="A worker process is stopped or in uninterruptible sleep.",
+        action="Resume a stopped process with `kill -CONT`. Otherwise, check the node's storage.",
+    )
+    SLOW_USER_CODE = AlertDefinition(
+        name="no-progress",
+        variant="user-code",
+        severity="warning",
+        description="One evaluation batch has taken longer than `--stuck-after`, or the code between two steps has "
+        "taken five times as long on all workers.",
+        action="Inspect the workers with `py-spy dump`, or increase `--stuck-after`.",
+    )
+    RANK_HUNG = AlertDefinition(
+        name="no-progress",
+        variant="collective",
+        severity="warning",
+        description="In restart mode, ranks have waited in a collective for longer than `--hang-alert-after`.",
+        action="Read the stack in the alert. Set `--stuck-after` to restart hung jobs automatically.",
+    )
+    NO_PROGRESS = AlertDefinition(
+        name="no-progress",
+        severity="critical",
+        description="In ring mode, the ring has waited for a worker, or has committed no step, for `--stuck-after` "
+        "seconds.",
+        action="Check the phase of each worker with `reknit status`, and inspect it with `py-spy dump`.",
+    )
+    CHECKPOINT_FAILED = AlertDefinition(
+        name="checkpoint-failed",
+        severity="warning",
+        description="The latest checkpoint could not be written.",
+        action="Check the free space and the permissions of the checkpoint storage.",
+    )
+    CHECKPOINT_OVERDUE = AlertDefinition(
+        name="checkpoint-overdue",
+        severity="warning",
+        description="No checkpoint was committed for twice the configured interval.",
+        action="Check whether a save is in progress. Use a longer interval if saves are that slow.",
+    )
+
+    # Numerics
+    NON_FINITE_GRADIENT = AlertDefinition(
+        name="non-finite-values",
+        variant="gradient",
+        severity="info",
+        description="A gradient is NaN or infinite, although the loss is finite.",
+        action="This is normal with a `GradScaler`. Without one, resume from an earlier checkpoint.",
+    )
+    NON_FINITE_LOSS = AlertDefinition(
+        name="non-finite-values",
+        variant="loss",
+        severity="critical",
+        description="The loss is NaN or infinite.",
+        action="Stop the job, and check the learning rate and the samples that the alert names.",
+    )
+    WORKER_DIVERGED = AlertDefinition(
+        name="worker-diverged",
+        severity="warning",
+        description="The state of a worker differed from that of the others, so the worker is resyncing.",
+        action="Check that the script's update is deterministic. If this recurs, test the node's memory.",
+    )
+    DIVERGED_WORKER_EVICTED = AlertDefinition(
+        name="worker-diverged",
+        variant="evicted",
+        severity="critical",
+        description="A worker was evicted because its data or its gradients differ from those of the others.",
+        action="Compare its data with another node's, check for untracked state, and test its hardware.",
+    )
+    REPEATED_DIVERGENCE = AlertDefinition(
+        name="repeated-divergence",
+        severity="critical",
+        description="Workers on the same node diverged twice in one run, which suggests faulty memory.",
+        action="Drain the node and test its memory.",
+    )
+    EVALUATION_MISMATCH = AlertDefinition(
+        name="evaluation-mismatch",
+        severity="critical",
+        description="Two workers computed different results for the same evaluation batch.",
+        action="Make the evaluation depend only on the weights and the samples.",
+    )
+    RUN_NONDETERMINISTIC = AlertDefinition(
+        name="run-nondeterministic",
+        severity="warning",
+        description="The run is not bitwise reproducible, because a worker's numerics differ or the script uses "
+        "unseeded randomness.",
+        action="Remove `--numerics relaxed`, or seed the script's random number generators.",
+    )
+
+    # Performance and resources
+    STRAGGLER = AlertDefinition(
+        name="straggler",
+        severity="warning",
+        description="For 10 seconds, a worker has needed more than twice the median compute time per slot.",
+        action="Check what else runs on the node, or declare its speed with `--label speed=...`.",
+    )
+    STRAGGLER_WORSENING = AlertDefinition(
+        name="straggler",
+        variant="worsening",
+        severity="warning",
+        description="A worker has been slowing down for at least a minute, and is now three times as slow as the "
+        "others.",
+        action="Replace the worker. If its replacement also slows down, drain the node.",
+    )
+    LOAD_IMBALANCE = AlertDefinition(
+        name="load-imbalance",
+        severity="info",
+        description="Workers wait for each other for a quarter of the compute time, because a step has too few slots.",
+        action="Use more slots with smaller micro-batches, or drain the slowest worker.",
+    )
+    MEMORY_GROWTH = AlertDefinition(
+        name="memory-low",
+        variant="growth",
+        severity="warning",
+        description="At the current growth of its workers, a node will run out of memory within ten minutes.",
+        action="Replace the worker that the alert names, and look for a memory leak in the script.",
+    )
+    MEMORY_PRESSURE = AlertDefinition(
+        name="memory-low",
+        variant="pressure",
+        severity="warning",
+        description="For 15 seconds, a node has been stalled on memory for at least a quarter of the time.",
+        action="Drain the node, or run fewer workers on it.",
+    )
+    DISK_SPACE_LOW = AlertDefinition(
+        name="disk-space-low",
+        severity="warning",
+        description="The disk that holds a node's logs has less than 64 MiB free, or will be full within 15 minutes.",
+        action="Free disk space, keep fewer checkpoints, or drain the node.",
+    )
+    SCALING_RECOMMENDED = AlertDefinition(
+        name="scaling-recommended",
+        severity="info",
+        description="A different number of workers would meet the job's `--autoscale` goal better.",
+        action="Run the `reknit scale` command that the alert suggests, unless the job scales automatically.",
+    )
+
+
+NAMES = tuple(sorted({alert.value.name for alert in AlertType}))
+ALL = "all"  # A silence with this name matches every alert.
 
 
 def alerts_of(status: Status) -> dict[str, Any]:
-    """What is known of a job's alerts and outlives its run, as fields of `Status`."""
+    """Return the fields of `Status` that describe alerts. They are kept when a new run starts."""
     return {name: getattr(status, name) for name in ("alerts", "numbers", "raised_at", "silences")}
 
 
 def with_alert(status: Status, event: Alert, wall: float) -> Status:
-    """Take in that an alert was raised or cleared; late words of an earlier incident change nothing."""
+    """Apply a raised or cleared alert. A late event of an earlier incident is ignored."""
     key = (event.alert, event.subject)
     if event.number < status.numbers.get(key, 0):
         return status
@@ -69,12 +310,12 @@ def with_alert(status: Status, event: Alert, wall: float) -> Status:
 
 
 def with_silence(status: Status, event: AlertSilenced) -> Status:
-    """Take in that people want to hear nothing of some alerts for a while, or want to again."""
+    """Apply an event that starts or ends a silence."""
     return dataclasses.replace(status, silences={**status.silences, (event.alert, event.subject): event})
 
 
 def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None:
-    """The silence that ends last, of all that hold for this alert; it may be over. A node's holds for its workers."""
+    """Return the matching silence that ends last, even if it has expired. A node's silence covers its workers."""
     worker = status.workers.get(subject)
     abouts = {subject, "", worker.node if worker is not None else ""}
     keys: list[Key] = [(name, about) for name in (alert, ALL) for about in sorted(abouts)]
@@ -83,25 +324,25 @@ def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None
 
 
 def silenced_until(status: Status, alert: str, subject: str) -> float:
-    """Until when nobody is notified of this alert, in seconds since the epoch by the broker's clock; 0: no silence."""
+    """Return when an alert's silence ends, as a Unix time on the broker's clock, or 0 if it has no silence."""
     silence = silence_of(status, alert, subject)
     return silence.until if silence is not None else 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class AlertGroup:
-    """Alerts of one name, state and severity: eight workers that were lost with their node are one line."""
+    """Alerts with the same name, state and severity, which are displayed as one line."""
 
     alert: str
     state: Literal["raised", "cleared"]
-    severity: Literal["info", "warning", "critical"]
+    severity: Severity
     subjects: tuple[str, ...]
-    reason: str  # of the first; where there are more, how many
+    reason: str  # The reason of the first alert, followed by the number of further subjects.
     suggestion: str
 
 
 def grouped(alerts: Iterable[Alert]) -> list[AlertGroup]:
-    """Put alerts of a kind together, in the order in which the first of each comes."""
+    """Group alerts by name, state and severity, in order of first appearance."""
     groups: dict[tuple[str, str, str], list[Alert]] = {}
     for alert in alerts:
         groups.setdefault((alert.alert, alert.state, alert.severity), []).append(alert)

@@ -224,7 +224,7 @@ class Status:
             alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
             for alert in by_weight(self.alerts)
             # one that says that it is paused is about to be cleared
-            if alert.severity != "info" and alert.subject not in self.lost and alert.alert != "job-below-min"
+            if alert.severity != "info" and alert.subject not in self.lost and alert.alert != "insufficient-workers"
         ]
         return ", ".join(said)
 

@@ -70,7 +70,7 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(place: Place) 
     job.command(0, "long_evaluation()")
 
     def alerts() -> list[dict[str, str]]:
-        return [alert for alert in job.status()["alerts"] if alert["alert"] == "rank-hung"]
+        return [alert for alert in job.status()["alerts"] if alert["alert"] == "no-progress"]
 
     (alert,) = until(lambda: [a for a in alerts() if "in long_evaluation" in a["details"]], "the alert", TIMEOUT, 1.0)
     assert "rank 0" in alert["reason"]

@@ -113,7 +113,7 @@ def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(place: Place, 
         events.wait_for("worker.diverged", worker=worker, node="n")
         events.wait_for("worker.caught_up", caught_up + 1, worker=worker)
         events.wait_for("monitor.alert", alert="worker-diverged", subject=worker)
-    events.wait_for("monitor.alert", alert="node-diverges", severity="critical")
+    events.wait_for("monitor.alert", alert="repeated-divergence", severity="critical")
     assert events.of("ring.broken", diverged=True)
     assert not events.of("worker.failed")
 
@@ -148,7 +148,7 @@ def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(
     events = follow_training(place, first)
     second = start_ring(place, 1, *flags, "--threads=2", "train.py", node="b")
     assert "numerics.threads" in events.wait_for("job.inexact", worker="b-0")["difference"]
-    events.wait_for("monitor.alert", alert="run-not-exact")
+    events.wait_for("monitor.alert", alert="run-nondeterministic")
     events.wait_for("world.changed", added=["b-0"])
     assert place.json("status", "--job", JOB)["inexact"].keys() == {"b-0"}
     place.open("gate")

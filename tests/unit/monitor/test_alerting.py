@@ -9,7 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
-from reknit.services.monitor.alerting import alert_id, damping
+from reknit.services.monitor.alerting import Finding, PendingAlerts, alert_id, damping, reconcile
+from reknit.status.alerts import AlertType, with_alert
+from reknit.status.status import Status
 from support.services.history import random_history
 from support.services.watched import Watched, fresh
 
@@ -138,3 +140,29 @@ def _plain(status: object, times: dict[str, object]) -> object:
         "alerts": {repr(k): v for k, v in plain["alerts"].items()},
         "numbers": {repr(k): v for k, v in plain["numbers"].items()},
     }
+
+
+def test_variant_supersedes_earlier_variant_until_it_clears() -> None:
+    slow = Finding(AlertType.STRAGGLER, "w", "slow")
+    worse = Finding(AlertType.STRAGGLER_WORSENING, "w", "slower", hold=2.0)
+    pending, status, published = PendingAlerts(), Status("j"), []
+    for now, findings in enumerate([[slow], *[[worse, slow]] * 4, [slow], [slow], []]):
+        pending, publications = reconcile(pending, status, findings, set(AlertType), now)
+        for publication in publications:
+            alert = publication.event
+            assert isinstance(alert, Alert)
+            status = with_alert(status, alert, now)
+            published.append((now, alert.variant, alert.state, alert.number))
+    assert published == [
+        (0, "", "raised", 1),
+        (3, "", "cleared", 1),
+        (3, "worsening", "raised", 2),
+        (5, "worsening", "cleared", 2),
+        (6, "", "raised", 3),
+    ]
+
+
+def test_alert_is_cleared_when_its_name_is_unknown() -> None:
+    alert = Alert(alert="removed-rule", subject="j", state="raised", severity="warning", reason="old", number=1)
+    _, (publication,) = reconcile(PendingAlerts(), with_alert(Status("j"), alert, 0.0), [], (), 1.0)
+    assert publication.id == "alert/j/removed-rule/j/1/cleared"

@@ -238,7 +238,7 @@ def test_where_it_is_only_suggested_the_command_is_said() -> None:
     job = Cluster(2, 1, autoscale="suggest,efficiency=0.8")
     job.follow = lambda: None  # type: ignore[method-assign]
     job.go_on(0.1)
-    alert = job.alert("scale")
+    alert = job.alert("scaling-recommended")
     assert (alert.severity, alert.suggestion) == ("info", "reknit scale 4")
     assert "4 workers would be" in alert.reason
 
@@ -314,4 +314,4 @@ def test_without_a_provider_there_is_no_more_room_than_there_is() -> None:
     job.go_on(0.2)
     assert len(job.workers) == 2
     assert job.events(NodesAsked) == []
-    assert isinstance(job.alert("scale"), Alert)
+    assert isinstance(job.alert("scaling-recommended"), Alert)

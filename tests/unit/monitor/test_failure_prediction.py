@@ -33,7 +33,7 @@ def test_the_alert_names_the_remedy_as_the_job_was_begun(spec: dict[str, Any], r
     job = Watched("w1-0", "w2-0", **spec)
     job.free = 3000 * MIB
     leak(job, "w2-0", 10, 120)
-    alert = job.alert("memory-growth")
+    alert = job.alert("memory-low")
     assert (alert.remedy, alert.suggestion) == (remedy, said)
     assert alert.target == ("w2-0" if remedy else "")
 
@@ -71,7 +71,7 @@ def test_what_a_worker_takes_before_it_trains_is_no_growth() -> None:
     for second in range(60):
         job.free = (4000 - 50 * second) * MIB
         job.beat(1, rss={"w2-0": 50 * second * MIB}, current={"w2-0": False}, phase={"w2-0": "learn"})
-    assert [a for a in job.told() if a[0] == "memory-growth"] == []
+    assert [a for a in job.told() if a[0] == "memory-low"] == []
 
 
 def test_a_disk_that_fills_is_left_unless_the_others_fill_too() -> None:
@@ -79,7 +79,7 @@ def test_a_disk_that_fills_is_left_unless_the_others_fill_too() -> None:
     for second in range(120):
         job.disks = {"w1": 50_000 * MIB, "w2": (20_000 - 40 * second) * MIB}
         job.beat(1)
-    alert = job.alert("disk-filling")
+    alert = job.alert("disk-space-low")
     assert (alert.subject, alert.remedy, alert.target) == ("w2", "drain", "w2")
     assert "fills by 2400 MiB a minute" in alert.reason
     same = Watched("w1-0", "w2-0")
@@ -87,7 +87,7 @@ def test_a_disk_that_fills_is_left_unless_the_others_fill_too() -> None:
         same.disks = dict.fromkeys(("w1", "w2"), (20_000 - 40 * second) * MIB)
         same.beat(1)
     assert {a[1] for a in same.told()} == {"w1", "w2"}
-    assert same.alert("disk-filling").remedy == ""
+    assert same.alert("disk-space-low").remedy == ""
 
 
 def test_a_node_that_stands_still_for_memory_leaves_if_enough_others_stay() -> None:
@@ -96,7 +96,7 @@ def test_a_node_that_stands_still_for_memory_leaves_if_enough_others_stay() -> N
         job.beat(10)
         job.pressure = {"w2": 0.4}
         job.beat(20)
-        alert = job.alert("memory-pressure")
+        alert = job.alert("memory-low")
         assert (alert.subject, alert.remedy) == ("w2", remedy)
 
 
@@ -107,21 +107,22 @@ def slower(job: Watched, worker: str, seconds: int) -> None:
 
 def test_a_straggler_that_gets_worse_is_replaced_and_then_its_node_is_left() -> None:
     job = Watched("w1-0", "w2-0", "w3-0", foresee="act")
-    job.publish(DrainAsked(target="w2-0", replace=True, alert="memory-growth/w2-0/1"))  # says nothing of its speed
+    job.publish(DrainAsked(target="w2-0", replace=True, alert="memory-low/w2-0/1"))  # says nothing of its speed
     slower(job, "w2-0", 120)
-    alert = job.alert("straggler-worsens")
+    alert = job.alert("straggler")
     assert (alert.remedy, alert.target) == ("replace", "w2-0")
     job.publish(DrainAsked(target="w2-0", replace=True, alert=alert.incident))
     job.beat(30)
     slower(job, "w2-0", 120)
-    alert = job.alert("straggler-worsens")
-    assert (alert.number, alert.remedy, alert.target) == (2, "drain", "w2")
+    alert = job.alert("straggler")
+    assert (alert.variant, alert.remedy, alert.target) == ("worsening", "drain", "w2")
 
 
 def test_one_that_is_merely_slow_is_a_straggler_and_no_more() -> None:
     job = Watched("w1-0", "w2-0", "w3-0")
     job.beat(240, compute_seconds={"w2-0": 0.25})
     assert [a for a, _, _ in job.told()] == ["straggler"]
+    assert job.alert("straggler").variant == ""
 
 
 def breaks(job: Watched, one: str, other: str) -> None:
@@ -156,7 +157,7 @@ def test_a_node_that_comes_and_goes() -> None:
         until = job.now + seconds
         job.publish(NodeHeld(node="w2", run="r1", cause="flapping", until=until, seconds=seconds, count=6))
         job.beat(2)
-    alert = job.alert("node-flaps")
+    alert = job.alert("node-quarantined")
     assert (alert.subject, alert.remedy, alert.target) == ("w2", "drain", "w2")
 
 

@@ -70,17 +70,17 @@ def test_a_loss_that_is_not_finite_names_the_step() -> None:
     step = job.step
     job.commit(step, step, loss=float("nan"))
     job.step += 1
-    assert job.told() == [("loss-not-finite", "j", "raised")]
-    assert job.alert("loss-not-finite").reason == f"the loss is not finite (nan) since step {step}"
+    assert job.told() == [("non-finite-values", "j", "raised")]
+    assert job.alert("non-finite-values").reason == f"the loss is not finite (nan) since step {step}"
     job.beat(2)
-    assert job.told()[-1] == ("loss-not-finite", "j", "cleared")
+    assert job.told()[-1] == ("non-finite-values", "j", "cleared")
 
 
 def test_a_loss_that_is_not_finite_is_also_heard_in_heartbeats() -> None:
     job = Watched("w1-0")
     job.beat(5)
     job.beat(1, commit=False, loss_finite={"w1-0": False}, loss={"w1-0": None})
-    assert job.told() == [("loss-not-finite", "j", "raised")]
+    assert job.told() == [("non-finite-values", "j", "raised")]
 
 
 def test_one_step_that_was_skipped_is_told_once() -> None:
@@ -93,7 +93,7 @@ def test_one_step_that_was_skipped_is_told_once() -> None:
     job.commit(step, step, loss=float("nan"))
     job.commit(step + 1, job.step - 1)
     job.beat(30)
-    assert job.told() == [("loss-not-finite", "j", "raised"), ("loss-not-finite", "j", "cleared")]
+    assert job.told() == [("non-finite-values", "j", "raised"), ("non-finite-values", "j", "cleared")]
 
 
 def test_the_samples_behind_a_loss_that_is_not_finite_are_named() -> None:
@@ -106,11 +106,11 @@ def test_the_samples_behind_a_loss_that_is_not_finite_are_named() -> None:
     job.step += 1
     later = tuple(SlotNotFinite(slot=s, worker="w1-0", samples=tuple(range(9))) for s in range(4))
     job.publish(StepNotFinite(run="r1", step=step + 1, generation=1, slots=later, loss=float("nan")))
-    assert job.told("critical") == [("loss-not-finite", "j", "raised")]
+    assert job.told("critical") == [("non-finite-values", "j", "raised")]
     expected = f"since step {step}: it came from slot 2 (w2-0, samples 41, 97) of step {step}"
-    assert job.alert("loss-not-finite").reason.endswith(expected)
+    assert job.alert("non-finite-values").reason.endswith(expected)
     job.beat(12)
-    assert job.told("critical")[-1] == ("loss-not-finite", "j", "cleared")
+    assert job.told("critical")[-1] == ("non-finite-values", "j", "cleared")
 
 
 def test_a_gradient_that_is_not_finite_is_a_note_and_ends_after_a_while() -> None:
@@ -118,14 +118,14 @@ def test_a_gradient_that_is_not_finite_is_a_note_and_ends_after_a_while() -> Non
     job.beat(5)
     slots = tuple(SlotNotFinite(slot=s, worker="w1-0", samples=tuple(range(9))) for s in range(4))
     job.publish(StepNotFinite(run="r1", step=job.step, generation=1, slots=slots, loss=0.5))
-    assert job.told() == [("gradient-not-finite", "j", "raised")]
-    reason = job.alert("gradient-not-finite").reason
+    assert job.told() == [("non-finite-values", "j", "raised")]
+    reason = job.alert("non-finite-values").reason
     assert "slot 0 (w1-0, samples 0, 1, 2, 3, 4, 5, 6, 7, …)" in reason
     assert "and 1 more slots" in reason
     job.beat(8)
-    assert job.told() == [("gradient-not-finite", "j", "raised")]
+    assert job.told() == [("non-finite-values", "j", "raised")]
     job.beat(4)
-    assert job.told()[-1] == ("gradient-not-finite", "j", "cleared")
+    assert job.told()[-1] == ("non-finite-values", "j", "cleared")
 
 
 def test_values_of_an_evaluation_that_differ_are_critical() -> None:
@@ -135,8 +135,8 @@ def test_values_of_an_evaluation_that_differ_are_critical() -> None:
         run="r1", evaluation="e", step=9, micro_batches=(3, 4), worker="w2-0", first="w1-0", detail="loss is 1.0 there"
     )
     job.publish(told)
-    assert job.told() == [("evaluation-differs", "w2-0", "raised")]
-    assert "2 micro-batches of an evaluation after step 9" in job.alert("evaluation-differs").reason
+    assert job.told() == [("evaluation-mismatch", "w2-0", "raised")]
+    assert "2 micro-batches of an evaluation after step 9" in job.alert("evaluation-mismatch").reason
 
 
 def test_a_long_evaluation_is_no_alert_but_one_long_micro_batch_is() -> None:
@@ -206,26 +206,26 @@ def test_slots_that_cannot_be_shared_out_are_told_with_a_number_that_can() -> No
     share = {"w1-0": 2, "w2-0": 1, "w3-0": 1}
     job.beat(35, slots=share, compute_seconds=dict.fromkeys(share, 0.5))
     job.beat(10, slots=share, compute_seconds=dict.fromkeys(share, 0.5))
-    assert job.told() == [("uneven-slots", "j", "raised")]
-    alert = job.alert("uneven-slots")
+    assert job.told() == [("load-imbalance", "j", "raised")]
+    alert = job.alert("load-imbalance")
     assert alert.reason.endswith("wait for each other 33% of the 1000 ms that a step is computed")
     assert alert.suggestion.endswith("--slots 8, and 1 sample a micro-batch instead of 2")
     job.change("w1-0", "w2-0")
     job.beat(45, compute_seconds=dict.fromkeys(share, 0.5))
-    assert job.told()[-1] == ("uneven-slots", "j", "cleared")
+    assert job.told()[-1] == ("load-imbalance", "j", "cleared")
 
 
 def test_one_for_whose_only_slot_the_others_wait_may_be_done_without() -> None:
     job = Watched("w1-0", "w2-0", "w3-0")
     job.beat(45, slots={"w1-0": 2, "w2-0": 1, "w3-0": 1}, compute_seconds={"w1-0": 0.1, "w2-0": 0.1, "w3-0": 2.0})
-    assert job.alert("uneven-slots").suggestion.endswith("or `reknit drain w3-0`: without it that takes 200 ms")
+    assert job.alert("load-imbalance").suggestion.endswith("or `reknit drain w3-0`: without it that takes 200 ms")
 
 
 def test_slots_of_which_more_would_not_help_are_not_worth_a_word() -> None:
     job = Watched("w1-0", "w2-0")
     job.beat(60, compute_seconds={"w1-0": 0.5, "w2-0": 0.5})
     job.beat(60, slots={"w1-0": 3, "w2-0": 1}, compute_seconds={"w1-0": 0.002, "w2-0": 0.006})
-    assert [a for a, _, _ in job.told() if a == "uneven-slots"] == []
+    assert [a for a, _, _ in job.told() if a == "load-imbalance"] == []
 
 
 @pytest.mark.parametrize("slow", [0.0515, 0.09])
@@ -258,7 +258,7 @@ def test_a_divergence_is_told_with_worker_and_node_until_the_worker_has_caught_u
     assert ("worker-diverged", "w2-0", "cleared") not in job.told()
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=43))
     assert ("worker-diverged", "w2-0", "cleared") in job.told()
-    assert not [a for a in job.told() if a[0] == "node-diverges"]
+    assert not [a for a in job.told() if a[0] == "repeated-divergence"]
 
 
 def test_a_node_that_diverges_twice_is_suspected_until_the_run_is_over() -> None:
@@ -267,17 +267,17 @@ def test_a_node_that_diverges_twice_is_suspected_until_the_run_is_over() -> None
     back = [WorkerCaughtUp(worker=w, incarnation=1, generation=2, step=46) for w in ("w1-0", "w2-0", "w3-0")]
     job.publish(diverged("w2-0", "n2", 41, by="own"), back[1])
     job.publish(diverged("w1-0", "n1", 44), back[0])
-    assert not [a for a in job.told() if a[0] == "node-diverges"], "two nodes, once each"
+    assert not [a for a in job.told() if a[0] == "repeated-divergence"], "two nodes, once each"
     job.publish(diverged("w3-0", "n2", 90, what="result"))
-    alert = job.alert("node-diverges")
+    alert = job.alert("repeated-divergence")
     assert (alert.subject, alert.severity) == ("n2", "critical")
     assert "2 times in this run (steps 41, 90): bad memory is likely" in alert.reason
     assert "reknit drain n2" in alert.suggestion
     job.publish(back[2])
     job.beat(5)
-    assert ("node-diverges", "n2", "cleared") not in job.told()
+    assert ("repeated-divergence", "n2", "cleared") not in job.told()
     job.publish(JobFinished(run="r1", outcome="completed"))
-    assert ("node-diverges", "n2", "cleared") in job.told()
+    assert ("repeated-divergence", "n2", "cleared") in job.told()
 
 
 def test_a_script_that_goes_another_way_is_not_taken_for_bad_memory() -> None:
@@ -288,7 +288,7 @@ def test_a_script_that_goes_another_way_is_not_taken_for_bad_memory() -> None:
     alert = job.alert("worker-diverged")
     assert "its script has made them" in alert.reason
     assert "memory" not in alert.suggestion
-    assert not [a for a in job.told() if a[0] == "node-diverges"]
+    assert not [a for a in job.told() if a[0] == "repeated-divergence"]
 
 
 def test_a_worker_that_was_replaced_is_not_held_against_its_successor() -> None:
@@ -309,8 +309,8 @@ def test_a_run_that_is_not_exact_says_so_to_its_end() -> None:
     job.beat(5)
     job.publish(JobInexact(run="r1", worker="w2-0", incarnation=1, node="w2", difference="numerics.threads differs"))
     reason = "the run is not exact: w2-0 takes part although numerics.threads differs"
-    assert job.alert("run-not-exact").reason == reason
+    assert job.alert("run-nondeterministic").reason == reason
     job.beat(30)
-    assert ("run-not-exact", "w2-0", "cleared") not in job.told()
+    assert ("run-nondeterministic", "w2-0", "cleared") not in job.told()
     job.publish(JobFinished(run="r1", outcome="completed"))
-    assert ("run-not-exact", "w2-0", "cleared") in job.told()
+    assert ("run-nondeterministic", "w2-0", "cleared") in job.told()

@@ -8,7 +8,7 @@ from reknit.events import Alert, AlertSilenced, JobSubmitted
 from reknit.runtime.errors import UsageError
 from reknit.services.monitor.decide import ALL_RULES
 from reknit.status import requests
-from reknit.status.alerts import NAMES, grouped, silenced_until
+from reknit.status.alerts import AlertType, grouped, silenced_until
 from reknit.status.json_report import report
 from reknit.status.reducer import see
 from reknit.status.status import Status
@@ -54,8 +54,12 @@ def test_a_name_that_no_rule_has_is_refused_with_the_one_that_was_meant() -> Non
     assert "did you mean 'straggler'?" in refused.value.hint
 
 
-def test_the_names_are_those_of_the_rules() -> None:
-    assert sorted(NAMES) == sorted({alert for rule in ALL_RULES for alert in rule.alerts})
+def test_alert_type_belongs_to_exactly_one_rule() -> None:
+    assert sorted(alert.name for rule in ALL_RULES for alert in rule.alerts) == sorted(AlertType.__members__)
+
+
+def test_alert_type_has_a_unique_name_and_variant() -> None:
+    assert len({(alert.value.name, alert.value.variant) for alert in AlertType}) == len(AlertType.__members__)
 
 
 def test_the_report_says_since_when_and_until_when() -> None:

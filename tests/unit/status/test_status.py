@@ -196,9 +196,9 @@ def test_a_degraded_job_says_who_is_missing_and_each_thing_once() -> None:
 
     status = told(*begun(), world(2, member("a"), removed=("b",), reason="b died"))
     assert status.trouble == "b is missing"
-    for raised in (alert("worker-failed", "b"), alert("checkpoint-failed", "j"), alert("world-changed", "j", "info")):
+    for raised in (alert("worker-failed", "b"), alert("checkpoint-failed", "j"), alert("job-recovering", "j", "info")):
         status = see(status, raised, 9.0)
-    status = see(status, alert("job-below-min", "j", "critical"), 9.0)
+    status = see(status, alert("insufficient-workers", "j", "critical"), 9.0)
     assert status.trouble == "b is missing, checkpoint-failed"
     status = see(status, world(3, member("a"), member("b", 2)), 9.0)
     assert status.trouble == "checkpoint-failed, worker-failed (b)", "until the monitor clears it"

@@ -21,7 +21,7 @@ def test_local_provider_starts_a_node_when_another_worker_is_efficient(place: Pl
     job.node("a", "--ring", *size, "--autoscale", "act,efficiency=0.3,max=2")
     until(lambda: any(step.worker == "local-1-0" for step in job.steps()), "a second node", 3 * TIMEOUT, every=0.5)
     job.until_trains({"a-0", "local-1-0"})
-    assert [(e["workers"], e["alert"]) for e in job.events("job.scaled")] == [(2, "scale/2-workers/1")]
+    assert [(e["workers"], e["alert"]) for e in job.events("job.scaled")] == [(2, "scaling-recommended/2-workers/1")]
     assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]
     job.stop()
     job.check()

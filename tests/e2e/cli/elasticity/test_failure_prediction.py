@@ -43,7 +43,7 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(place: Place) ->
     until(lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement", 2 * TIMEOUT, every=0.5)
     job.until_trains({"a-1", "b-0"})
     (drain,) = job.events("job.drain")
-    assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-growth/a-0/1")
+    assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-low/a-0/1")
     assert [event["code"] for event in until(lambda: job.events("worker.exited"), "a-0 to exit", TIMEOUT)] == [0]
     assert job.events("ring.broken") == []
     assert all(world["planned"] for world in job.worlds()[1:])

@@ -48,4 +48,4 @@ def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(p
     assert job.node("c", *FLAGS).wait(TIMEOUT) == 0
     assert len(job.events("job.submitted")) == 1
     assert job.check() == job.total
-    assert "job-below-min" not in {event["alert"] for event in job.events("monitor.alert")}
+    assert "insufficient-workers" not in {event["alert"] for event in job.events("monitor.alert")}

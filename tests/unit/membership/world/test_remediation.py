@@ -14,7 +14,7 @@ from support.membership.fake_cluster import Town
 
 def leaks(worker: str, state: str = "raised", **more: Any) -> Alert:
     said: dict[str, Any] = {"remedy": "replace", "target": worker, "number": 1} | more
-    return Alert(alert="memory-growth", subject=worker, state=state, severity="warning", reason="it grows", **said)
+    return Alert(alert="memory-low", subject=worker, state=state, severity="warning", reason="it grows", **said)
 
 
 def fails(node: str, number: int = 1) -> Alert:
@@ -38,7 +38,7 @@ def test_a_worker_is_replaced_once_with_the_reason_on_the_log() -> None:
     town.run(1.0)
     assert drains(town) == [("a-0", True)]
     asked = next(e for _, e, _ in town.log if isinstance(e, DrainAsked))
-    assert (asked.reason, asked.alert) == ("it grows", "memory-growth/a-0/1")
+    assert (asked.reason, asked.alert) == ("it grows", "memory-low/a-0/1")
     town.run(400.0)
     assert drains(town) == [("a-0", True)]
 
