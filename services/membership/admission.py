@@ -26,7 +26,7 @@ from .topology import natural
 # Without such a ring (the run begins, the world is paused, everybody or all state was lost) there is nothing to learn
 # from: all that have registered count, and learn in the ring.
 #
-# Whoever's node is kept out (`damping`) waits, unless the run cannot go on without it: rather with it than not at all.
+# Workers of a quarantined node wait, unless the run cannot continue without them.
 
 
 JOIN_WINDOW = 0.1  # seconds that a joiner waits for others, so that several come in with one world

@@ -23,8 +23,8 @@ from .topology import Topology, natural
 # A link that breaks again and again while both its ends live is routed round: an order is sought in which the two are
 # not neighbours. Where there is none, the links are chosen that broke least often: what broke long ago may be whole
 # again. Where that changes nothing the ring is turned round, so that the other end dials. A link that cannot even be
-# made is avoided from the first time on (`order_without`); if no order avoids those, `network_partition` says who goes
-# on.
+# made is avoided from the first time on (`order_without`); if no order avoids those, `surviving_partition` says who
+# continues.
 
 
 Pair = tuple[str, str]  # two workers, sorted

@@ -11,7 +11,7 @@ from reknit.sampling.micro_batch_assignment import shares, split
 
 # ------------------------------------------------------------------------------------------------------ Prior estimates
 # By it a job on unequal machines is split well from its first step on, and a worker that takes another one's place has
-# its share at once. All of it is on the log: the newest word counts, and what is measured corrects it (pace.py). A
+# its share at once. All of it is on the log: the newest word counts, and what is measured corrects it. A
 # speed is a number beside the others', 1: as most.
 
 

@@ -84,7 +84,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         },
         "alerts": [
             {
-                **_some(alert, "alert subject severity reason suggestion details number"),
+                **_some(alert, "alert variant subject severity reason suggestion details number"),
                 "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
                 "silenced_until": silenced_until(status, alert.alert, alert.subject),
             }
