@@ -72,6 +72,7 @@ def test_a_loss_that_is_not_finite_names_the_step() -> None:
     job.step += 1
     assert job.told() == [("non-finite-values", "j", "raised")]
     assert job.alert("non-finite-values").reason == f"the loss is not finite (nan) since step {step}"
+    assert job.alert("non-finite-values").variant == "loss"
     job.beat(2)
     assert job.told()[-1] == ("non-finite-values", "j", "cleared")
 
@@ -122,6 +123,7 @@ def test_a_gradient_that_is_not_finite_is_a_note_and_ends_after_a_while() -> Non
     reason = job.alert("non-finite-values").reason
     assert "slot 0 (w1-0, samples 0, 1, 2, 3, 4, 5, 6, 7, …)" in reason
     assert "and 1 more slots" in reason
+    assert job.alert("non-finite-values").variant == "gradient"
     job.beat(8)
     assert job.told() == [("non-finite-values", "j", "raised")]
     job.beat(4)
