@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing import forkserver, resource_tracker, util
 from multiprocessing import forkserver as stdlib
-from multiprocessing.connection import Connection, arbitrary_address, wait
+from multiprocessing.connection import Connection, arbitrary_address, wait  # type: ignore[attr-defined]
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from time import monotonic, sleep
