@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from .runtime.errors import ShardsFailed
     from .worker.data.file_cache.open_file import open as open  # noqa: A004
     from .worker.restart.resume.state import State
-    from .worker.state.values import Values
+    from .worker.state.tracked import Values
     from .worker.training.accumulation_schedule import GradientNoise
     from .worker.training.lease_api import lease
     from .worker.training.ring_api import Ring, join
@@ -27,7 +27,7 @@ _HOMES = {
     "Ring": "reknit.worker.training.ring_api",
     "State": "reknit.worker.restart.resume.state",
     "Step": "reknit.worker.training.step_api",
-    "Values": "reknit.worker.state.values",
+    "Values": "reknit.worker.state.tracked",
 }
 
 

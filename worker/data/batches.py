@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
+import numpy as np
+import torch
 from torch.utils.data import default_collate
 
 from reknit.events import Content
@@ -250,3 +253,52 @@ def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None
 def _shapes(item: Any) -> list[tuple[int, ...]]:
     parts = item.values() if isinstance(item, Mapping) else item if isinstance(item, (tuple, list)) else (item,)
     return [tuple(part.shape) for part in parts if hasattr(part, "shape")]
+
+
+@dataclasses.dataclass(frozen=True)
+class Draw:
+    """What a script gets in place of a micro-batch.
+
+    The global generators of torch, numpy and `random` are seeded for it as well.
+
+    Attributes:
+        number: of the draw, counted over the whole run: each is there once.
+        seed: its own, 63 bits: for an environment, say.
+    """
+
+    number: int
+    seed: int
+
+    @property
+    def generator(self) -> torch.Generator:
+        """A new generator of torch's with this seed, on the CPU."""
+        return torch.Generator("cpu").manual_seed(self.seed)
+
+    @property
+    def rng(self) -> np.random.Generator:
+        """A new generator of numpy's with this seed."""
+        return np.random.default_rng(self.seed)
+
+
+class Draws(Batches):
+    """A draw for each slot.
+
+    Args:
+        steps: of the whole run.
+        slots: draws in each.
+        seed: root of their seeds.
+    """
+
+    def __init__(self, steps: int, slots: int, seed: int) -> None:
+        super().__init__(None, SampleSchedule(steps * slots, 1, slots, 1, seed, order="draws"))
+        self._got = Fetched(None, 1)  # each draw counts as one, unless the script says another weight
+
+    def content(self, _seconds: float, /) -> Content:
+        """There is nothing to compare."""
+        return Content()
+
+    def fetch(self, step: int, slot: int) -> Draw:
+        """Seed for the slot and return its draw."""
+        seed = slot_seed(self.course.seed, step, slot)
+        self.seed_all(seed)
+        return Draw(self.samples(step, slot)[0], seed)

@@ -9,10 +9,9 @@ from torch.utils.data import DataLoader, IterableDataset, Subset
 from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.sampling.sample_order import SampleSchedule
 
-from .batches import Batches, Collate, length_of
+from .batches import Batches, Collate, Draws, length_of
 from .loader import batches_of_loader, own_collate
 from .stream import batches_of_stream
-from .without_dataset import Draws
 
 
 def batches_of(

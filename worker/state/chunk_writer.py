@@ -18,25 +18,27 @@ import json
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 import xxhash
 
 from reknit.checkpoint.local_cache import PRIVATE, folder_here, forget_older
 from reknit.checkpoint.manifest import INDEX_NUMBER, chunk_file, directory_name
+from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Index, chunk_count, chunk_span
 from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log
 from reknit.runtime.atomic_file import PAGE, DurableFile, make_directory
 from reknit.runtime.errors import StoreUnreachable
+from reknit.worker.process.cpu_priority import stand_back
 
-from .parallel_files import side_by_side
 from .snapshot import Snapshot
-from .upload import Uploads
 
 CHUNK_BYTES = 16 * 1024 * 1024
 _PIECE = 4 * 1024 * 1024  # hashed and written at a time; between two a cancelled write ends
@@ -272,3 +274,83 @@ def safetensors_header(size: int, **facts: int | str) -> bytes:
     text = json.dumps(header, separators=(",", ":"), sort_keys=True).encode()
     text += b" " * (-(8 + len(text)) % PAGE)
     return len(text).to_bytes(8, "little") + text
+
+
+class Uploads:
+    """Uploads several files at a time, together at most at a given rate.
+
+    Args:
+        address: of all jobs' checkpoints.
+        limit: bytes a second that this worker may send on average, 0: all that the line takes.
+    """
+
+    def __init__(self, address: str, job: str, limit: float = 0.0) -> None:
+        self._job = ObjectPath.at(address) / job
+        self._limit = limit
+        self._lock = threading.Lock()
+        self._free_at = 0.0  # when the next file may go
+
+    def send(self, directory: Path, files: Iterable[str], given_up: Callable[[float], bool]) -> Iterator[str]:
+        """Upload files of a checkpoint's directory; yields the name of each once the store has it.
+
+        Args:
+            given_up: waits for so many seconds at most, and says if the checkpoint is over; then the rest stays here.
+
+        Raises:
+            StoreUnreachable: the store does not take them.
+        """
+
+        def one(name: str) -> str:
+            data = (directory / name).read_bytes()
+            if given_up(self._wait_for(len(data))):
+                return ""
+            (self._job / directory.name / name).write_bytes(data)
+            return name
+
+        with contextlib.closing(side_by_side(tuple(files), one)) as sent:
+            yield from filter(None, sent)
+
+    def _wait_for(self, size: int) -> float:
+        """Seconds until a file of this size may go."""
+        if not self._limit:
+            return 0.0
+        with self._lock:
+            now = time.monotonic()
+            at = max(now, self._free_at)
+            self._free_at = at + size / self._limit
+            return at - now
+
+
+AT_ONCE = 4
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+def side_by_side(items: Sequence[T], work: Callable[[T], R]) -> Generator[R, None, None]:
+    """Yield what `work` makes of each item when it is done; the first error is raised, and no further item begun."""
+    left, done = deque(items), queue.SimpleQueue[R | BaseException]()
+
+    def run() -> None:
+        stand_back()
+        with contextlib.suppress(IndexError):
+            while True:
+                item = left.popleft()
+                try:
+                    done.put(work(item))
+                except BaseException as error:  # noqa: BLE001 - raised where it is waited for
+                    done.put(error)
+
+    # no pool: the interpreter would wait for its threads at the end, and a disk may be gone for good
+    threads = [threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:AT_ONCE]]
+    for thread in threads:
+        thread.start()
+    try:
+        for _ in items:
+            result = done.get()
+            if isinstance(result, BaseException):
+                raise result
+            yield result
+    finally:
+        left.clear()
+        for thread in threads:
+            thread.join()

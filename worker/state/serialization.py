@@ -8,7 +8,7 @@ load(tracked, captured.layout, memory)          # on another worker, or after a 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -358,3 +358,53 @@ def _take_marks(tracked: Tracked, marks: dict[str, int]) -> None:
 
 def _overlaps(tensor: torch.Tensor) -> bool:
     return any(stride == 0 and n > 1 for stride, n in zip(tensor.stride(), tensor.shape, strict=True))
+
+
+def differences(tracked: Tracked, layout: Layout) -> list[str]:
+    """Describe the plain values in which the tracked objects differ from a saved state.
+
+    Each entry is a sentence such as `opt.param_groups.0.lr is 0.2 here and 0.1 there`.
+    """
+    objects = msgpack_codec.unpack(layout.skeleton)["objects"]
+    found = []
+    for name, other in tracked.others.items():
+        theirs = dict(_scalars(decode(objects.get(name), lambda _: torch.empty(0)), name))
+        for path, mine in _scalars(other.state_dict(), name):
+            there = theirs.get(path, mine)
+            if type(there) is type(mine) and there != mine:
+                found.append(f"{path} is {mine} here and {there} there")
+    return found
+
+
+def _scalars(value: Any, path: str) -> Iterator[tuple[str, bool | int | float | str]]:
+    if isinstance(value, bool | int | float | str):
+        yield path, value
+    elif isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from _scalars(item, f"{path}.{key}")
+    elif isinstance(value, list | tuple):
+        for number, item in enumerate(value):
+            yield from _scalars(item, f"{path}.{number}")
+
+
+def weights_are_finite(layout: Layout, memory: memoryview, parameters: Collection[str]) -> bool:
+    """Return False if a parameter holds NaN or Inf, or a buffer NaN (a mask of `-inf` is no fault).
+
+    Args:
+        parameters: names of the trained modules' parameters; other module tensors are buffers.
+    """
+    modules = {line.rpartition(" (")[0].rpartition(" ")[0] for line in layout.signature}
+    flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else torch.empty(0, dtype=torch.uint8)
+    for entry in layout.entries:
+        dtype = dtype_named(entry.dtype)
+        if entry.path not in modules or not (dtype.is_floating_point or dtype.is_complex) or dtype.itemsize < 2:
+            continue
+        tensor = flat[entry.offset : entry.offset + entry.size].view(dtype.to_real())
+        # a sum shows what is in it, and takes a tenth of the time; but it may be too large where nothing else is
+        total = tensor.sum()
+        if entry.path in parameters:
+            if not torch.isfinite(total) and not torch.isfinite(tensor).all():
+                return False
+        elif torch.isnan(total) and torch.isnan(tensor).any():
+            return False
+    return True

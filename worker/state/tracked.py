@@ -12,7 +12,8 @@ import fnmatch
 import functools
 import itertools
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any, Literal, Protocol, runtime_checkable
 
 import torch
@@ -22,7 +23,6 @@ from reknit.runtime import _torch_compat
 from reknit.runtime.errors import StateError, UsageError
 
 from .module_settings import ModuleSettings
-from .values import Values
 
 Kind = Literal["parameter", "buffer", "transient"]
 """transient: a buffer that `Module.state_dict()` leaves out (persistent=False)."""
@@ -322,3 +322,29 @@ class Tracked:
 def signature_line(name: str, tensor: torch.Tensor) -> str:
     """Return `name dtype shape` of a tensor, e.g. `model.0.weight float32 (3, 4)`."""
     return f"{name} {dtype_name(tensor.dtype)} {tuple(tensor.shape)}"
+
+
+class Values(SimpleNamespace):
+    """Holds counters and other plain values as attributes, so that ``ring.track`` can save and restore them.
+
+    An attribute may be a number, a string, a tensor, an array, or a container of these. Loading a state replaces the
+    attributes, so always access a value through this object.
+
+    Example::
+
+        progress = reknit.Values(best=float("inf"), epochs_without_gain=0)
+        ring.track(model=model, optimizer=optimizer, progress=progress)
+        ...
+        progress.epochs_without_gain += 1
+    """
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the attributes by name."""
+        return dict(vars(self))
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Set the attributes. A tensor is moved to the device of the tensor that it replaces."""
+        for name, value in state_dict.items():
+            current = getattr(self, name, None)
+            both_tensors = isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor)
+            setattr(self, name, value.to(current.device) if both_tensors else value)  # type: ignore[union-attr]

@@ -59,7 +59,7 @@ from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.tasks import StateCopy
 from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
-from reknit.worker.state.finite_check import weights_are_finite
+from reknit.worker.state.serialization import weights_are_finite
 from reknit.worker.state.snapshot import Snapshot, Snapshotter
 from reknit.worker.state.tracked import Tracked
 

@@ -22,8 +22,8 @@ from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.process.cpu_priority import stand_back
 from reknit.worker.process.memory import Sealed
 from reknit.worker.state import memory_file, serialization
-from reknit.worker.state.finite_check import weights_are_finite
 from reknit.worker.state.memory_file import MemoryFile
+from reknit.worker.state.serialization import weights_are_finite
 from reknit.worker.state.snapshot import Snapshot, Snapshotter
 from reknit.worker.state.tracked import Tracked
 

@@ -22,9 +22,9 @@ from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.ledger_queue import LedgerQueue
 from reknit.worker.ring.tasks import Result, StateCopy
 from reknit.worker.state import serialization
-from reknit.worker.state.difference import differences
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
 from reknit.worker.state.serializability_check import Inspection
+from reknit.worker.state.serialization import differences
 from reknit.worker.state.tracked import Tracked
 
 from .accumulation import GradientSum

@@ -295,7 +295,7 @@ def test_a_writer_says_why_the_store_did_not_take_it(server: ObjectServer) -> No
 
 def test_uploads_keep_to_their_rate(server: ObjectServer) -> None:
     waited: list[float] = []
-    from reknit.worker.state.upload import Uploads
+    from reknit.worker.state.chunk_writer import Uploads
 
     folder = save(folder_here(ADDRESS), 10)
     names = sorted(path.name for path in folder.glob("chunk-*"))[:4]

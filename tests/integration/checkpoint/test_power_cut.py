@@ -15,7 +15,7 @@ from reknit.checkpoint.restore import newest_state
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointWritten
 from reknit.services.checkpoint import cleanup
-from reknit.worker.state import parallel_files
+from reknit.worker.state import chunk_writer
 from reknit.worker.state.chunk_writer import Writer
 from reknit.worker.state.serialization import load
 from reknit.worker.state.tracked import Tracked
@@ -89,7 +89,7 @@ def test_the_newest_that_was_told_is_there_after_any_cut(
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: 1.0)  # a manifest has its time: else no two histories meet in a state
     monkeypatch.setattr(os, "fsync", lambda _: None)  # the disk is played
-    monkeypatch.setattr(parallel_files, "AT_ONCE", 1)  # so that each history begins as the one before
+    monkeypatch.setattr(chunk_writer, "AT_ONCE", 1)  # so that each history begins as the one before
     seen: set[object] = set()
     kills = [-1]
     for kill in kills:

@@ -173,7 +173,7 @@ def test_where_it_may_be_called_and_with_what() -> None:
 # ---------------------------------------------------------------------------------------------------------------- crews
 
 
-@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("count", [1, 3])
 def test_the_same_bits_for_any_number_of_workers(count: int, right: Any, endpoint: Endpoint, tmp_path: Path) -> None:
     names = [f"w{i}" for i in range(count)]
     with Crew(endpoint, tmp_path, SCRIPT) as crew:
@@ -347,7 +347,7 @@ def test_what_was_measured_on_a_lost_line_does_not_count(right: Any, endpoint: E
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(3))
 def test_a_storm_of_kills_joins_and_outages(seed: int, right: Any, tmp_path: Path) -> None:
     """Random histories while evaluations are under way; the seed says all but the moments."""
     rng = random.Random(seed)

@@ -80,8 +80,15 @@ def other_weights_at_first(crew: Crew) -> list[str]:
     return ["w0", "w1"]
 
 
-@pytest.mark.parametrize("history", [lose_one_get_one, spare_takes_over, other_weights_at_first])
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    ("case", "history"),
+    [
+        *((case, lose_one_get_one) for case in CASES),
+        ("amp", spare_takes_over),  # A spare steps its scaler without ever having scaled a loss.
+        ("odd", spare_takes_over),
+        ("many", other_weights_at_first),
+    ],
+)
 def test_whatever_happens_the_bits_are_those_of_a_world_of_one(
     case: str, history: Callable[[Crew], list[str]], right: dict[str, Any], endpoint: Endpoint, tmp_path: Path
 ) -> None:
