@@ -51,7 +51,7 @@ class FaultInjector(StepHook):
         with self._lock:
             self._pending.append(request)
 
-    def offset(self, step: int) -> None:
+    def before_slot(self, step: int) -> None:
         """Start a timer for each fault in the weights or the optimizer state that is due."""
         if not self._pending:
             return

@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 import numbers
 import weakref
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Generator, Iterator, Mapping
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -25,16 +25,15 @@ from reknit.worker.ring.step_timeline import Timeline
 
 from .flat_buffer import StepSummary
 
-if TYPE_CHECKING:
-    from .hooks import StepHook
-
 
 class _Loop(Protocol):
     """The part of ``StepLoop`` that a step uses."""
 
     batches: Batches
-    hooks: Sequence[StepHook]
     timeline: Timeline
+
+    def after_backward(self, index: int) -> None:
+        """Notify the hooks that a backward pass has ended."""
 
     def micro_batches(self, step: Step) -> Generator[Any]:
         """Yield this worker's micro-batches until the step's gradient is in place."""
@@ -182,8 +181,7 @@ class Step:
             self._recorder("step.backward").broken = True
             raise
         timeline.mark("step.backward")
-        for hook in self._loop.hooks:
-            hook.after_backward(self.index)
+        self._loop.after_backward(self.index)
 
     def log(self, **metrics: Any) -> None:
         """Record metrics of the current micro-batch. When the step is complete, ``metrics`` has their global means.

@@ -303,6 +303,11 @@ class StepLoop:
             hook.after_slot()
         self.timeline.computed()
 
+    def after_backward(self, index: int) -> None:
+        """Notify the hooks that a backward pass of the script has ended."""
+        for hook in self.hooks:
+            hook.after_backward(index)
+
     def _submit_slot(self, step: Step, index: int, slot: int, caught: str) -> None:
         """Hand a slot's gradients and metrics over to the ring thread. ``caught`` is the error that emptied it."""
         driver = self.driver
