@@ -47,11 +47,14 @@ def test_training_continues_when_a_service_is_down(job: RingJob, service: str, e
     """The service is frozen first, because its supervisor would restart a killed service immediately."""
     workers = job.wait_for_ring(3)
     since = job.mark()
-    (pid,) = job.place.pids(f"reknit.services.{service}")
-    os.kill(pid, signal.SIGSTOP)
+    # There can be several instances, because a launcher starts its own when a service is unresponsive.
+    instances = set(job.place.pids(f"reknit.services.{service}"))
+    assert instances
+    for pid in instances:
+        os.kill(pid, signal.SIGSTOP)
     job.wait_for_steps(workers)
-    os.kill(pid, signal.SIGKILL)
-    job.wait(lambda: set(job.place.pids(f"reknit.services.{service}")) - {pid}, f"a new {service} service")
+    kill(*instances)
+    job.wait(lambda: set(job.place.pids(f"reknit.services.{service}")) - instances, f"a new {service} service")
 
     # The loss of a worker gives the new instance something to decide, for as long as the replacement is paused.
     victim, *survivors = workers
@@ -67,7 +70,7 @@ def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_die
     since = job.mark()
     job.stop_following()
     kill_control_plane(job.place)
-    job.wait(lambda: not job.place.pids("nats-server") + job.place.pids("reknit.services."), "the control plane to end")
+    job.wait(lambda: not job.place.pids("nats-server"), "the broker to exit")
 
     step = job.kill_during_step(victim)
     job.wait_for_steps(survivors)
