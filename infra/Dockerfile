@@ -1,8 +1,8 @@
-# One image for services and workers. From the root of the project:
+# The image for both services and workers. Build it from the repository root:
 #
 #     docker build -f infra/Dockerfile -t reknit:0.1 .
 #
-# Scripts are mounted, or copied in an image of their own: FROM reknit:0.1 / COPY train.py /app/
+# Mount your training script, or copy it into a derived image: FROM reknit:0.1 / COPY train.py /app/
 
 FROM python:3.11-slim AS build
 WORKDIR /src
@@ -10,7 +10,7 @@ COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY src src
 COPY services services
 COPY worker worker
-# With this index pip takes the CPU build of torch. For machines with GPUs leave it out.
+# This index makes pip install the CPU build of torch. Omit it for machines with GPUs.
 RUN python -m venv /opt/reknit \
  && /opt/reknit/bin/pip install --no-cache-dir --extra-index-url https://download.pytorch.org/whl/cpu \
         -c constraints.txt '.[examples]'
@@ -25,6 +25,6 @@ ENV PATH=/opt/reknit/bin:$PATH \
 USER reknit
 WORKDIR /app
 COPY examples examples
-# A first process that is no shell: signals reach reknit, which ends its own children.
+# Use the exec form so that signals reach reknit instead of a shell. reknit stops its own child processes.
 ENTRYPOINT ["reknit"]
 CMD ["--help"]

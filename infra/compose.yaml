@@ -1,15 +1,15 @@
-# A control plane for many jobs, with traces and metrics. From this folder:
+# A shared control plane with tracing and metrics. Start it from this directory:
 #
-#     cp .env.example .env         # and fill it in
+#     cp .env.example .env         # Then fill in the values.
 #     docker compose up -d --build
 #
-# then on each machine that trains (with this machine's address for CONTROL):
+# Then run this on each training machine, replacing CONTROL with the address of the control plane's machine:
 #
 #     export OTEL_EXPORTER_OTLP_ENDPOINT=http://CONTROL:4318
 #     reknit run --nats nats://reknit:PASSWORD@CONTROL:4222 --job digits --nnodes 2:3 --secret-file secret train.py
 #
-# Page of the monitor http://CONTROL:8080, Jaeger http://CONTROL:16686, Prometheus http://CONTROL:9090,
-# Grafana http://CONTROL:3000 with a dashboard.
+# Web interfaces: the reknit dashboard at http://CONTROL:8080, Jaeger at http://CONTROL:16686, Prometheus at
+# http://CONTROL:9090, and Grafana at http://CONTROL:3000.
 
 name: reknit
 
@@ -25,7 +25,7 @@ x-service: &service
       "system_user": "system", "system_password": "${REKNIT_NATS_SYSTEM_PASSWORD:?see .env.example}"}
     OTEL_EXPORTER_OTLP_ENDPOINT: http://jaeger:4318
     REKNIT_LOG_FORMAT: json
-  # the services read where the broker is from REKNIT_ENDPOINT, which has the system account too
+  # The services read the broker's address and the system account's credentials from REKNIT_ENDPOINT.
   entrypoint: ["python", "-P", "-m"]
 
 services:
@@ -58,8 +58,8 @@ services:
   checkpoint:
     <<: *service
     command: ["reknit.services.checkpoint"]
-    # It writes manifests and deletes old checkpoints: `reknit run --checkpoint-dir` must name this same path on storage
-    # that all machines share. For one machine a bind mount of the same path does.
+    # The checkpoint service writes manifests and deletes old checkpoints. `reknit run --checkpoint-dir` must use the
+    # same path, on storage that all machines share. On a single machine, a bind mount at the same path is sufficient.
     volumes:
       - /checkpoints:/checkpoints
 
@@ -82,12 +82,12 @@ services:
   jaeger:
     image: cr.jaegertracing.io/jaegertracing/jaeger:2.21.0
     restart: unless-stopped
-    # In memory: traces are lost when it restarts.
+    # Jaeger stores traces in memory, so they are lost when it restarts.
     environment:
       JAEGER_LISTEN_HOST: 0.0.0.0
     ports:
       - "4318:4318"     # OTLP over HTTP, from services and workers
-      - "16686:16686"   # its page
+      - "16686:16686"   # Jaeger UI
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -102,7 +102,7 @@ services:
     image: grafana/grafana:12.1.0
     restart: unless-stopped
     environment:
-      GF_AUTH_ANONYMOUS_ENABLED: "true"     # to look; who edits signs in
+      GF_AUTH_ANONYMOUS_ENABLED: "true"     # Viewing is anonymous. Editing requires a login.
       GF_SECURITY_ADMIN_PASSWORD: ${REKNIT_GRAFANA_PASSWORD:?see .env.example}
     volumes:
       - ./grafana/datasource.yaml:/etc/grafana/provisioning/datasources/reknit.yaml:ro

@@ -1,4 +1,4 @@
-# How to use it: docs/kubernetes.md.
+# See docs/how-to/kubernetes.md for usage.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: reknit
@@ -7,7 +7,7 @@ resources:
   - kubernetes/services.yaml
   - kubernetes/workers.yaml
 images:
-  # where your cluster gets the image
+  # Set this to the registry from which your cluster pulls the image.
   - { name: reknit, newName: reknit, newTag: "0.1" }
 configMapGenerator:
   - name: reknit-nats

@@ -1,1 +1,1 @@
-"""The four services that decide; each is a process of its own, uses the core, and knows no other one."""
+"""The four control plane services. Each runs as a separate process and does not import the others."""

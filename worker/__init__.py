@@ -1,1 +1,1 @@
-"""What runs on a node: the agent, the training session and the state it carries."""
+"""The code that runs on a training node: the agent, the worker processes and their training state."""

@@ -1,4 +1,4 @@
-# Where Grafana finds Prometheus: /etc/grafana/provisioning/datasources.
+# Grafana's Prometheus data source. Mount this file in /etc/grafana/provisioning/datasources.
 apiVersion: 1
 datasources:
   - name: Prometheus

@@ -1,4 +1,4 @@
-# Where Grafana finds the dashboard: /etc/grafana/provisioning/dashboards.
+# Grafana's dashboard provider. Mount this file in /etc/grafana/provisioning/dashboards.
 apiVersion: 1
 providers:
   - name: reknit

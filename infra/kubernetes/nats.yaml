@@ -1,4 +1,4 @@
-# The broker. One replica: while it is away (a rescheduled pod takes seconds) steps go on; only changes of the world wait.
+# The broker, with a single replica. Training continues while its pod is rescheduled, but membership changes wait.
 apiVersion: v1
 kind: Service
 metadata:

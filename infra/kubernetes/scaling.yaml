@@ -1,4 +1,4 @@
-# What the monitor may change where it scales jobs (docs/kubernetes.md, "A job that scales itself"). Not applied with the rest.
+# The RBAC permissions that the monitor needs for autoscaling (see docs/how-to/kubernetes.md). Apply this file separately.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

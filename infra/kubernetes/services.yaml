@@ -1,6 +1,6 @@
-# The four services. None of them holds anything that is not on the bus: a pod may be killed, moved or doubled at any
-# time. Two of membership, so that the decision about a death never waits for a pod to be scheduled; two of a kind do no
-# harm, the log takes exactly one world after another.
+# The four control plane services. All their state is in the event log, so a pod can be killed, moved or replicated at
+# any time. The membership service has two replicas, so that failure handling never waits for a pod to be scheduled.
+# Replicas do not conflict, because the event log accepts only one membership change per generation.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -65,13 +65,13 @@ spec:
           resources:
             requests: { cpu: 50m, memory: 128Mi }
 ---
-# Shared by the checkpoint service, which writes manifests and deletes, and by all workers, which write chunks.
+# The workers write chunks to this volume. The checkpoint service writes manifests and deletes old checkpoints.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: checkpoints
 spec:
-  # on a cluster of one machine ReadWriteOnce does
+  # ReadWriteOnce is sufficient on a single-node cluster.
   accessModes: [ReadWriteMany]
   resources:
     requests: { storage: 100Gi }
@@ -88,7 +88,7 @@ spec:
     metadata:
       labels: { app: checkpoint }
     spec:
-      # as the workers: the volume belongs to root otherwise
+      # Use the same group as the workers. Otherwise the volume is owned by root.
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: checkpoint

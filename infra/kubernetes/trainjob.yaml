@@ -1,4 +1,4 @@
-# For Kubeflow Trainer 2 (docs/kubernetes.md): a runtime, and a TrainJob that uses it. Not applied with the rest.
+# A runtime for Kubeflow Trainer 2 and a TrainJob that uses it (see docs/how-to/kubernetes.md). Apply this file separately.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
@@ -14,7 +14,7 @@ spec:
           template:
             metadata:
               labels: { trainer.kubeflow.org/trainjob-ancestor-step: trainer }
-            # as in workers.yaml, which says why
+            # See workers.yaml for the reasons for these settings.
             spec:
               backoffLimit: 30
               podReplacementPolicy: Failed

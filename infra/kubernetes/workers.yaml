@@ -1,7 +1,7 @@
-# One job of up to four nodes, a pod each. An indexed Job and no StatefulSet: a StatefulSet would start a pod again that
-# has finished its training. A pod that dies is replaced and joins the running job; until then the others train on. A pod
-# that is told to end (a drained machine, a preemption) leaves at a step boundary: nothing is computed again.
-# That describes ring mode, which the example uses. In restart mode, all ranks restart whenever a pod leaves or joins.
+# A training job with up to four nodes, one per pod. It is an indexed Job because a StatefulSet would restart pods that
+# have finished training. In ring mode, which this example uses, a failed pod is replaced and rejoins the job while the
+# other pods continue training. A pod that is drained or preempted leaves at a step boundary, so no work is repeated. In
+# restart mode, all ranks restart whenever a pod leaves or joins.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -10,10 +10,10 @@ spec:
   completionMode: Indexed
   completions: 4
   parallelism: 4
-  # Pods that fail over the whole run, drained and preempted ones left out. Nothing fails the Job sooner: what one pod
-  # cannot begin with (a volume that its machine has not mounted) does not concern the others.
+  # The number of pod failures allowed over the whole run, excluding drains and preemptions. No rule fails the Job
+  # earlier, because a startup failure of one pod, such as a missing volume mount, does not affect the other pods.
   backoffLimit: 30
-  # A node is replaced once it is gone, so never two have one name.
+  # Replace a pod only after it has terminated, so that two pods never use the same node name.
   podReplacementPolicy: Failed
   podFailurePolicy:
     rules:
@@ -25,9 +25,9 @@ spec:
       labels: { app: digits }
     spec:
       restartPolicy: Never
-      # twice --grace, and some
+      # This must be somewhat more than twice --grace.
       terminationGracePeriodSeconds: 75
-      # the image's user; the volumes, which belong to root otherwise, are given to its group
+      # Run as the image's user, and give its group access to the volumes, which are otherwise owned by root.
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: node
@@ -39,29 +39,29 @@ spec:
             # Trains with two to four pods. Use --nnodes=4 if the script needs a fixed world size.
             - --nnodes=2:4
             - --nproc-per-node=1
-            # a pod that replaces another is the same node come back
+            # A replacement pod rejoins under the same node name.
             - --node=digits-$(JOB_COMPLETION_INDEX)
             - --host=$(POD_IP)
             - --health-port=8081
             - --secret-file=/etc/reknit/secret
             - --checkpoint-dir=/checkpoints
             - --checkpoint-every-seconds=300
-            # your script, and all after it is the script's
+            # Your training script. All further arguments are passed to it.
             - /app/examples/digits.py
             - --epochs=200
           env:
-            # Which run the pod belongs to: one that comes when the run is completed ends at once, with exit code 0.
+            # Identifies the run. A pod that starts after the run has completed exits immediately with code 0.
             - name: REKNIT_RUN_ID
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']" } }
             - name: NATS_PASSWORD
               valueFrom: { secretKeyRef: { name: reknit-nats, key: password } }
-            # not among the arguments, which everybody on the machine can read
+            # Pass this in the environment, because every user of the machine can read command-line arguments.
             - name: REKNIT_NATS
               value: nats://reknit:$(NATS_PASSWORD)@nats:4222
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
-          # Live: its agent works, with or without the broker. Ready: a worker of it is in the world, so one that still
-          # learns does not count for the disruption budget.
+          # The pod is live while its agent is running, even if the broker is down. It is ready once one of its workers
+          # is a member of the job, so a pod that is still syncing does not count toward the disruption budget.
           startupProbe: { httpGet: { path: /livez, port: 8081 }, periodSeconds: 2, failureThreshold: 300 }
           livenessProbe: { httpGet: { path: /livez, port: 8081 }, timeoutSeconds: 5, failureThreshold: 12 }
           readinessProbe: { httpGet: { path: /readyz, port: 8081 }, periodSeconds: 2 }
@@ -86,8 +86,8 @@ spec:
           labelSelector:
             matchLabels: { app: digits }
 ---
-# Who drains machines waits while fewer than --nnodes asks for would be left. Not maxUnavailable: of a Job's pods that
-# allows no eviction at all.
+# Blocks a drain that would leave fewer nodes than the minimum of --nnodes. Do not use maxUnavailable, which prevents
+# all evictions of a Job's pods.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,9 +1,9 @@
-# `promtool test rules alerts.test.yml`: what fires, and what does not.
+# Unit tests for alerts.yml. Run them with `promtool test rules alerts.test.yml`.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: a monitor that answers, a job that trains, an alert of no weight
+  - name: a healthy job with only an informational alert fires nothing
     interval: 1m
     input_series:
       - { series: 'up{job="reknit"}', values: "1x60" }
@@ -18,7 +18,7 @@ tests:
       - { eval_time: 50m, alertname: ReknitWorkersFailOften, exp_alerts: [] }
       - { eval_time: 50m, alertname: ReknitSlowSteps, exp_alerts: [] }
 
-  - name: no monitor
+  - name: the monitor is down
     interval: 1m
     input_series: []
     alert_rule_test:
@@ -26,9 +26,9 @@ tests:
         alertname: ReknitMonitorDown
         exp_alerts:
           - exp_labels: { job: reknit, severity: warning }
-            exp_annotations: { summary: The monitor does not answer; training is not affected. }
+            exp_annotations: { summary: The reknit monitor is down; training is not affected. }
 
-  - name: a job that stands still and loses workers
+  - name: a job makes no progress and its workers fail often
     interval: 1m
     input_series:
       - { series: 'up{job="reknit"}', values: "1x120" }
@@ -46,7 +46,7 @@ tests:
           - exp_labels: { job_name: digits, severity: warning }
             exp_annotations: { summary: 60 workers of job digits failed within an hour. }
 
-  - name: steps that take four times as long
+  - name: steps become four times slower
     interval: 1m
     input_series:
       - { series: 'reknit_step_duration_seconds_bucket{job_name="digits",le="0.128"}', values: "0+100x120 12000x60" }
@@ -59,4 +59,4 @@ tests:
         exp_alerts:
           - exp_labels: { job_name: digits, severity: warning }
             exp_annotations:
-              summary: Steps of job digits take more than twice as long as in the hours before.
+              summary: Steps of job digits take more than twice as long as in the previous six hours.

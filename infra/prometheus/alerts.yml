@@ -1,5 +1,5 @@
-# What the monitor itself raises (`reknit_alerts`) goes on to Alertmanager, and what it cannot see: its own absence, and what
-# shows only over hours. `promtool test rules alerts.test.yml` tries them.
+# These rules forward the monitor's alerts (`reknit_alerts`) to Alertmanager. They also detect what the monitor cannot:
+# its own outage, and trends over several hours. Test them with `promtool test rules alerts.test.yml`.
 groups:
   - name: reknit
     rules:
@@ -8,7 +8,7 @@ groups:
         for: 30s
         labels: { severity: warning }
         annotations:
-          summary: The monitor does not answer; training is not affected.
+          summary: The reknit monitor is down; training is not affected.
 
       - alert: ReknitAlert
         expr: reknit_alerts{severity=~"warning|critical"} > 0
@@ -20,14 +20,14 @@ groups:
         expr: increase(reknit_notifications_total{outcome="dropped"}[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Alerts were not taken by the {{ $labels.to }}: the monitor's log says why."
+          summary: "Alert notifications could not be delivered to the {{ $labels.to }}. See the monitor's log for the cause."
 
       - alert: ReknitStoreFull
         expr: reknit_broker_store_bytes / (reknit_broker_store_limit_bytes > 0) > 0.9
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The store of broker {{ $labels.name }} is 90 % full: when it is, no world can change."
+          summary: "The storage of broker {{ $labels.name }} is over 90% full. When it is full, membership changes will fail."
 
       - alert: ReknitWorkersFailOften
         expr: sum by (job_name) (increase(reknit_worker_failures_total[1h])) > 10
@@ -42,4 +42,4 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Steps of job {{ $labels.job_name }} take more than twice as long as in the hours before."
+          summary: "Steps of job {{ $labels.job_name }} take more than twice as long as in the previous six hours."

@@ -1,4 +1,4 @@
-# Scrapes the monitor, which knows all jobs of its broker.
+# Scrapes the monitor, which exports the metrics of all jobs on its broker.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

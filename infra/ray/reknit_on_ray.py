@@ -1,7 +1,7 @@
-"""Train on a Ray cluster (docs/ray.md): python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [ARGS].
+"""Train on a Ray cluster: python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [ARGS].
 
-This process keeps the control plane, and an actor for each node that the job may have. An actor that has no room yet
-is what Ray's autoscaler adds machines for; one whose machine is drained or lost is asked for anew.
+This process runs the control plane and creates one actor per node, up to the job's maximum. Pending actors make Ray's
+autoscaler add machines. An actor whose machine is drained or lost is replaced. See docs/how-to/ray.md.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from reknit.security import authority, key_file
 
 
 def reknit(*arguments: str) -> list[str]:
-    """Return a command that ends with whoever starts it."""
+    """Return a `reknit` command line that receives SIGTERM when its parent process exits."""
     return ["setpriv", "--pdeathsig", "TERM", sys.executable, "-m", "reknit", *arguments]
 
 
@@ -39,92 +39,105 @@ def draining_nodes() -> set[str]:
 
 @ray.remote(scheduling_strategy="SPREAD")
 class Node:
-    """One `reknit run`."""
+    """A Ray actor that runs one node of the job with `reknit run`."""
 
     def __init__(self, arguments: list[str], endpoint: bytes, secret: str) -> None:
-        self._folder = tempfile.TemporaryDirectory(prefix="reknit-")
-        files = {"--nats": Path(self._folder.name, "endpoint.json"), "--secret-file": Path(self._folder.name, "secret")}
+        self._directory = tempfile.TemporaryDirectory(prefix="reknit-")
+        files = {
+            "--nats": Path(self._directory.name, "endpoint.json"),
+            "--secret-file": Path(self._directory.name, "secret"),
+        }
         files["--nats"].write_bytes(endpoint)
         files["--nats"].chmod(0o600)
         files["--secret-file"].write_text(secret)
-        os.environ.pop("OMP_NUM_THREADS", None)  # Ray sets it by the actor's CPUs; threads change bits: --threads
+        # Ray sets this variable from the actor's CPUs, but results depend on the thread count. Use --threads instead.
+        os.environ.pop("OMP_NUM_THREADS", None)
         flags = [f"{flag}={file}" for flag, file in files.items()]
         self._process = subprocess.Popen(reknit("run", *flags, *arguments))
-        self._leaves = False
+        self._leaving = False
 
-    def look(self, draining: set[str], *, stop: bool) -> tuple[int | None, bool]:
-        """Leave if that is due; returns the exit code, None while it runs, and whether it was told to leave."""
-        if not self._leaves and (stop or ray.get_runtime_context().get_node_id() in draining):
-            self._leaves = True
+    def poll(self, draining: set[str], *, stop: bool) -> tuple[int | None, bool]:
+        """Ask the node to leave if `stop` is set or Ray is draining its machine.
+
+        Returns:
+            The exit code (None while the node is running), and whether the node was asked to leave.
+        """
+        if not self._leaving and (stop or ray.get_runtime_context().get_node_id() in draining):
+            self._leaving = True
             self._process.terminate()
         if self._process.poll() is not None:
-            self._folder.cleanup()
-        return self._process.returncode, self._leaves
+            self._directory.cleanup()
+        return self._process.returncode, self._leaving
 
 
 def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threading.Event) -> int:
-    """Keep as many actors as the job takes nodes until the run is over; returns its exit code."""
+    """Maintain one actor per node until the run finishes, and return the run's exit code."""
     flags = [f"--job={args.job}", f"--nnodes={args.nnodes}", f"--nproc-per-node={args.gpus or args.cpus}"]
     flags += [f"--run-id=ray-{secrets.token_hex(4)}"]
-    asked, placed, codes = {}, set(), []  # question on its way -> actor; actors that have a machine; how nodes ended
+    # `pending` maps poll results to actors, `placed` holds the scheduled actors, and `codes` the nodes' exit codes.
+    pending, placed, codes = {}, set(), []
     while placed or not (codes or stop.is_set()):
         draining = draining_nodes()
-        while len(asked) < int(args.nnodes.rpartition(":")[2]) and not (codes or stop.is_set()):
+        while len(pending) < int(args.nnodes.rpartition(":")[2]) and not (codes or stop.is_set()):
             arguments = [*flags, f"--node=ray-{secrets.token_hex(3)}", *args.run]
             actor = Node.options(num_cpus=args.cpus, num_gpus=args.gpus).remote(arguments, endpoint, secret)
-            asked[actor.look.remote(draining, stop=False)] = actor
+            pending[actor.poll.remote(draining, stop=False)] = actor
         time.sleep(0.25)
-        for answer in ray.wait(list(asked), num_returns=len(asked), timeout=0)[0]:
-            actor = asked.pop(answer)
+        for result in ray.wait(list(pending), num_returns=len(pending), timeout=0)[0]:
+            actor = pending.pop(result)
             try:
-                code, taken_away = ray.get(answer)
+                code, preempted = ray.get(result)
             except ray.exceptions.RayActorError as error:
                 if error.actor_init_failed:
                     raise
-                code, taken_away = 1, True
+                code, preempted = 1, True
             if code is None:
                 placed.add(actor)
-                asked[actor.look.remote(draining, stop=stop.is_set())] = actor
+                pending[actor.poll.remote(draining, stop=stop.is_set())] = actor
                 continue
             placed.discard(actor)
             ray.kill(actor)
-            if not taken_away and code >= 0:
+            if not preempted and code >= 0:
                 codes.append(code)
-                # no other one is begun on the room that it leaves: that would go on with a run that was stopped
-                for waiting in [question for question, other in asked.items() if other not in placed]:
-                    ray.kill(asked.pop(waiting))
+                # Cancel the unscheduled actors. They would start on the freed resources and resume a stopped run.
+                for waiting in [reference for reference, other in pending.items() if other not in placed]:
+                    ray.kill(pending.pop(waiting))
     return 128 + signal.SIGTERM if stop.is_set() else max(codes)
 
 
 def main() -> int:
-    """Start the control plane, train, end it."""
+    """Start the control plane, run the job, and stop the control plane."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--job", required=True, help="its name: the same command goes on with an interrupted run")
+    parser.add_argument("--job", required=True, help="Job name. Repeat the command with the same name to resume a run.")
     parser.add_argument("--nnodes", required=True, metavar="MIN:MAX")
-    parser.add_argument("--cpus", type=int, default=1, help="of a node; without GPUs a worker for each")
-    parser.add_argument("--gpus", type=int, default=0, help="of a node; a worker for each")
-    parser.add_argument("run", nargs="+", help="what follows `reknit run`")
+    parser.add_argument("--cpus", type=int, default=1, help="CPUs per node. Without GPUs, each CPU runs one worker.")
+    parser.add_argument("--gpus", type=int, default=0, help="GPUs per node. Each GPU runs one worker.")
+    parser.add_argument("run", nargs="+", help="Flags, script and script arguments for `reknit run`.")
     args = parser.parse_args()
     ray.init(address="auto")
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
-    home = Home(Home.at(os.environ.get("REKNIT_HOME", "")).root / "ray" / args.job)  # no other job ends with this one
+    # A separate state directory gives the job its own control plane, so stopping it affects no other job.
+    home = Home(Home.at(os.environ.get("REKNIT_HOME", "")).root / "ray" / args.job)
     if home.up.controlled:
-        parser.error(f"job {args.job} runs here already: give another name, or end it first")
+        parser.error(f"job {args.job} is already running on this machine; stop it or choose a different name")
     home.up.endpoint_file.unlink(missing_ok=True)
     home.job(args.job).make()
-    if Home(home.root.parent.parent).secure.exists():  # keys of its own: one of them travels through Ray
+    # Create separate keys for this job, because one credentials file is sent through Ray.
+    if Home(home.root.parent.parent).secure.exists():
         authority.create(home.secure)
     up = reknit("up", "--foreground", f"--host={ray.util.get_node_ip_address()}")
-    with subprocess.Popen(up, env=os.environ | {"REKNIT_HOME": str(home.root)}, start_new_session=True) as plane:
+    with subprocess.Popen(
+        up, env=os.environ | {"REKNIT_HOME": str(home.root)}, start_new_session=True
+    ) as control_plane:
         try:
             while (endpoint := home.up.endpoint()) is None:
-                if plane.poll() is not None:
-                    return plane.returncode
+                if control_plane.poll() is not None:
+                    return control_plane.returncode
                 time.sleep(0.1)
             home.job(args.job).keep_endpoint(endpoint)
-            print(f"to look at it, on this machine: REKNIT_HOME={home.root} reknit status", flush=True)  # noqa: T201
+            print(f"to see the job's status, run on this machine: REKNIT_HOME={home.root} reknit status", flush=True)  # noqa: T201
             file = home.up.endpoint_file
             if endpoint.key:
                 with authority.editing(home.secure) as keys:
@@ -132,7 +145,7 @@ def main() -> int:
                 file = key_file.key_path(home.secure, "ray")
             return train(args, file.read_bytes(), home.job(args.job).secret(), stop)
         finally:
-            plane.terminate()
+            control_plane.terminate()
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 #!/bin/bash
-# One node of an elastic job, beside `reknit up` (docs/slurm.md). All Slurm jobs of one name train together:
+# Runs one node of an elastic job. Requires a running `reknit up` (see docs/how-to/slurm.md). All Slurm jobs with the same name
+# train together:
 #     sbatch -J NAME -p PARTITION --array=1-8 elastic.sbatch [FLAGS OF reknit run] train.py [ARGS]
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
@@ -10,16 +11,18 @@
 export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-1:${SLURM_ARRAY_TASK_COUNT:-1}}
 export REKNIT_NATS=${REKNIT_NATS:-${REKNIT_HOME:-$HOME/.local/state/reknit}/up/endpoint.json}
 export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}/reknit-data-$UID}
-# One that leaves the queue when the others have completed the run ends at once.
+# With a shared run ID, a job that starts after the run has completed exits immediately.
 export REKNIT_RUN_ID=${REKNIT_RUN_ID:-slurm-$SLURM_JOB_NAME}
-# A new name after each requeue: it is on another machine, and is not to be held down for coming and going.
+# Use a new node name after each requeue, so that the node is not quarantined for flapping.
 export REKNIT_NODE=slurm-$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}
 
-me=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # a bare number may mean a whole array
-trap 'scontrol requeue "$me"' USR1  # the time limit is near
-trap : TERM                         # the node gets it too, and needs time to leave
-srun -c "${SLURM_CPUS_PER_TASK:-1}" reknit run "$@" &  # a step: only steps are told that a grace time begins
+# A job ID without the task suffix can refer to the whole job array.
+me=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
+trap 'scontrol requeue "$me"' USR1  # Requeue shortly before the time limit.
+trap : TERM                         # The node also receives SIGTERM and needs time to leave gracefully.
+# Use srun, because Slurm signals only job steps when the grace time starts.
+srun -c "${SLURM_CPUS_PER_TASK:-1}" reknit run "$@" &
 while wait $!; code=$?; kill -0 $! 2>/dev/null; do :; done
-# Slurm does not requeue a job that ends within its grace time.
+# Slurm does not requeue a job that exits within its grace time.
 ((code)) && scontrol -o show job "$me" | grep -q 'JobState=RUNNING.* PreemptTime=[0-9]' && scontrol requeue "$me"
 exit $code

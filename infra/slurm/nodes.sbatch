@@ -1,5 +1,5 @@
 #!/bin/bash
-# One Slurm job of several nodes (docs/slurm.md):  sbatch -J NAME -N 4 nodes.sbatch [FLAGS OF reknit run] train.py [ARGS]
+# A multi-node Slurm job (see docs/how-to/slurm.md): sbatch -J NAME -N 4 nodes.sbatch [FLAGS OF reknit run] train.py [ARGS]
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
 #SBATCH --dependency=singleton
@@ -9,20 +9,21 @@
 export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-$SLURM_JOB_NUM_NODES}
 export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}/reknit-data-$UID}
 export ENDPOINT_FILE=${REKNIT_HOME:-$HOME/.local/state/reknit}/jobs/$REKNIT_JOB/endpoint.json
-rm -f "$ENDPOINT_FILE"  # that of the start before names another machine
+rm -f "$ENDPOINT_FILE"  # A file from a previous attempt points to a different machine.
 
-node() {  # the first one keeps the broker, on a free port; the others read where
+node() {  # The first node runs the broker on a free port. The other nodes read its address from the endpoint file.
 	export REKNIT_NODE=node-$SLURM_PROCID
 	[ "$SLURM_PROCID" = 0 ] && exec reknit run --standalone --host "$(hostname -I | cut -d' ' -f"${ADDRESS_NUMBER:-1}")" "$@"
 	until [ -s "$ENDPOINT_FILE" ] || ((SECONDS > 120)); do sleep 0.5; done
 	exec reknit run --nats "$ENDPOINT_FILE" "$@"
 }
 
-me=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # a bare number may mean a whole array
-trap 'scontrol requeue "$me"' USR1  # the time limit is near
-trap : TERM                         # the nodes get it too, and need time for a checkpoint
+# A job ID without the task suffix can refer to the whole job array.
+me=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
+trap 'scontrol requeue "$me"' USR1  # Requeue shortly before the time limit.
+trap : TERM                         # The nodes also receive SIGTERM and need time to save a checkpoint.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 -c "${SLURM_CPUS_PER_TASK:-1}" bash -c "$(declare -f node); node \"\$@\"" - "$@" &
 while wait $!; code=$?; kill -0 $! 2>/dev/null; do :; done
-# Slurm does not requeue a job that ends within its grace time.
+# Slurm does not requeue a job that exits within its grace time.
 ((code)) && scontrol -o show job "$me" | grep -q 'JobState=RUNNING.* PreemptTime=[0-9]' && scontrol requeue "$me"
 exit $code

@@ -1,1 +1,1 @@
-"""Decides when state is saved, who writes which chunk, and which checkpoint counts."""
+"""The checkpoint service, which schedules checkpoints, assigns their chunks to workers and commits them."""

@@ -1,4 +1,4 @@
-"""`python -m reknit.services.checkpoint`."""
+"""Entry point of `python -m reknit.services.checkpoint`."""
 
 from .app import main
 

@@ -1,4 +1,4 @@
-"""The process: runs the reducer and does on disk what it asks for."""
+"""The checkpoint service's process, which runs the reducer and performs its storage operations."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 
 from reknit.bus.bus import Bus
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.local_cache import note_uploaded, note_whole
+from reknit.checkpoint.local_cache import commit_locally, mark_uploaded
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.storage import is_address
 from reknit.events import CheckpointCommitted, CheckpointDeleted, CheckpointFailed
 from reknit.runtime import log, msgpack_codec, telemetry
@@ -20,67 +20,82 @@ from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.service_runner.service import Service, run_process, run_service
 
 from . import cleanup
-from .decide import Commit, Note, Sweep, decide
-from .state import View
+from .decide import Commit, RecordLocalCopy, Sweep, decide
+from .state import CheckpointState
 
 NAME = "checkpoint"
 _log = log.get(NAME)
-_folder = cache(folder_at)  # one connection to each object store
+_directory = cache(storage_path)  # Cached, so that there is one connection per object store.
 
 
 def main() -> None:
     """Run the service until SIGTERM."""
-    about = "asks for checkpoints, completes them on disk and deletes old ones"
+    about = "requests and commits checkpoints, and deletes old ones"
     service = Service(
-        name=NAME, about=about, initial=View, decide=decide, act=act, tick=0.25, pulses=True, span="assemble"
+        name=NAME,
+        about=about,
+        initial=CheckpointState,
+        decide=decide,
+        act=act,
+        tick=0.25,
+        heartbeats=True,
+        span="assemble",
     )
     run_process(NAME, run_service(service))
 
 
 async def act(bus: Bus, job: str, action: Any) -> None:
-    """Do one action of the reducer; what cannot be announced now, the reducer asks for again."""
+    """Perform a storage operation that the checkpoint service has scheduled, such as a commit or a cleanup.
+
+    If the result cannot be published to the event log, the operation is scheduled again.
+    """
     match action:
         case Commit():
             await _commit(bus, job, action)
-        case Note():
-            await asyncio.to_thread(note_whole, action.address, msgpack_codec.decode(action.draft, Manifest))
+        case RecordLocalCopy():
+            await asyncio.to_thread(commit_locally, action.address, msgpack_codec.decode(action.draft, Manifest))
         case Sweep():
             await _sweep(bus, job, action)
 
 
 async def _commit(bus: Bus, job: str, action: Commit) -> None:
     draft: Manifest = msgpack_codec.decode(action.draft, Manifest)
-    began, reason, manifest = time.time_ns(), "", None
+    started_ns, reason, manifest = time.time_ns(), "", None
     try:
-        manifest = await asyncio.to_thread(commit, _folder(action.directory), draft)
+        manifest = await asyncio.to_thread(commit, _directory(action.directory), draft)
     except (CheckpointError, StoreUnreachable, OSError) as error:
-        reason = f"no manifest: {error}" if isinstance(error, OSError) else str(error)
+        reason = f"failed to write the manifest: {error}" if isinstance(error, OSError) else str(error)
     about: dict[str, telemetry.Value] = {"job": job, "checkpoint": draft.checkpoint, "step": draft.step}
-    telemetry.add(action.trace, "checkpoint.commit", began, time.time_ns(), error=reason, attributes=about)
+    telemetry.add(action.trace, "checkpoint.commit", started_ns, time.time_ns(), error=reason, attributes=about)
     if manifest is None:
         failed = CheckpointFailed(checkpoint=draft.checkpoint, reason=reason, step=draft.step)
         await bus.publish(job, failed, id=f"{draft.checkpoint}-failed", trace=action.trace)
         return
     if is_address(action.directory):
-        with contextlib.suppress(OSError):  # the store has it, whatever is wrong with this disk
-            await asyncio.to_thread(note_uploaded, action.directory, manifest)
-    await _announce(bus, job, action.directory, manifest, time.monotonic() - action.began_at)
+        with contextlib.suppress(OSError):  # The checkpoint is in the object store, so a local disk error is harmless.
+            await asyncio.to_thread(mark_uploaded, action.directory, manifest)
+    await _announce(bus, job, action.directory, manifest, time.monotonic() - action.requested_at)
 
 
 async def _sweep(bus: Bus, job: str, action: Sweep) -> None:
     try:
         swept = await asyncio.to_thread(
             cleanup.sweep,
-            _folder(action.directory),
+            _directory(action.directory),
             job,
             action.run,
             keep=action.keep,
-            given_up=action.given_up,
+            aborted=action.aborted,
             kept=action.kept,
             goal=action.best,
         )
-    except (CheckpointError, StoreUnreachable, OSError) as error:  # tried again after the next checkpoint
-        _log.warning("nothing is tidied up", job=job, directory=action.directory, reason=str(error))
+    except (CheckpointError, StoreUnreachable, OSError) as error:
+        _log.warning(
+            "failed to delete old checkpoints; will retry after the next checkpoint",
+            job=job,
+            directory=action.directory,
+            reason=str(error),
+        )
         return
     for manifest in swept.found:
         await _announce(bus, job, action.directory, manifest, 0.0)
@@ -93,7 +108,7 @@ async def _announce(bus: Bus, job: str, directory: str, manifest: Manifest, seco
     committed = CheckpointCommitted(
         checkpoint=manifest.checkpoint,
         step=manifest.step,
-        path=str(_folder(directory) / job / manifest.directory),
+        path=str(_directory(directory) / job / manifest.directory),
         bytes=manifest.bytes,
         seconds=seconds,
         parent=manifest.parent,

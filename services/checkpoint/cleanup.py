@@ -10,59 +10,64 @@ from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, remove_directory, tidy
 from reknit.checkpoint.manifest import PIN, Manifest, list_manifests, parse_directory
 from reknit.checkpoint.policy import expendable
-from reknit.checkpoint.storage import Folder
+from reknit.checkpoint.storage import StoragePath
 from reknit.runtime.errors import CheckpointError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Swept:
-    """What a sweep did and found."""
+    """The result of a cleanup of a job's checkpoints."""
 
-    deleted: tuple[tuple[str, str], ...] = ()  # (id, reason) of each committed checkpoint that was deleted
-    # manifests of checkpoints that count as given up, but are complete: the service was killed between manifest and
-    # announcement.
+    deleted: tuple[tuple[str, str], ...] = ()  # ID and reason of each committed checkpoint that was deleted.
+    # Manifests of aborted checkpoints that turned out to be complete. This happens if the service was killed after it
+    # wrote a manifest but before it published the commit.
     found: tuple[Manifest, ...] = ()
 
 
 def sweep(
-    root: Folder,
+    root: StoragePath,
     job: str,
     run: str,
     *,
     keep: int,
-    given_up: Collection[str] = (),
+    aborted: Collection[str] = (),
     kept: Collection[str] = (),
     goal: str = "",
 ) -> Swept:
-    """Remove what given-up checkpoints left behind, and what retention lets go.
+    """Delete the files of aborted checkpoints, and the checkpoints that the retention policy does not keep.
 
-    That is all but the `keep` newest of the run and the best by `goal`.
-
-    `kept`: ids of committed checkpoints that the log does not call deleted; one without a manifest was being deleted
-    when the service was killed, and that is finished.
+    Args:
+        root: The checkpoint directory of all jobs.
+        job: The name of the job.
+        run: The ID of the current run.
+        keep: The number of latest checkpoints to keep.
+        aborted: The IDs of aborted checkpoints.
+        kept: The IDs of committed checkpoints that are not deleted according to the event log. If one has no manifest,
+            its deletion was interrupted and is completed now.
+        goal: The `--keep-best` metric, whose best checkpoint is also kept.
     """
     try:
         directories = {parsed[1]: path for path in (root / job).iterdir() if (parsed := parse_directory(path.name))}
     except FileNotFoundError:
         return Swept()
     listed = list_manifests(root, job)
-    whole = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
-    for checkpoint in (directories.keys() - whole) & {*given_up, *kept}:
+    with_manifest = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
+    for checkpoint in (directories.keys() - with_manifest) & {*aborted, *kept}:
         tidy(directories[checkpoint], frozenset())
         remove_directory(directories[checkpoint])
-    deleted = [(checkpoint, "its files are gone") for checkpoint in kept if checkpoint not in whole]
-    going = expendable(listed, run=run, keep=keep, goal=goal)
-    if going or given_up:
+    deleted = [(checkpoint, "its files are missing") for checkpoint in kept if checkpoint not in with_manifest]
+    expired = expendable(listed, run=run, keep=keep, goal=goal)
+    if expired or aborted:
         for item in listed[:keep]:
             if item.manifest is not None and not item.problem:
                 make_durable(item.path, item.manifest)
-    for path, manifest, reason in going:
-        if (path / PIN).exists():  # since it was listed
+    for path, manifest, reason in expired:
+        if (path / PIN).exists():  # The checkpoint was pinned after it was listed.
             continue
-        with contextlib.suppress(CheckpointError):  # another service of the same job was faster
+        with contextlib.suppress(CheckpointError):  # Another service instance may have deleted it first.
             delete(path)
         deleted.append((manifest.checkpoint, reason))
     gone = {checkpoint for checkpoint, _ in deleted}
     own = [item.manifest for item in listed if item.manifest is not None and not item.problem]
-    found = tuple(m for m in own if m.checkpoint in given_up and m.checkpoint not in gone)
+    found = tuple(m for m in own if m.checkpoint in aborted and m.checkpoint not in gone)
     return Swept(tuple(deleted), found)

@@ -1,7 +1,7 @@
-"""The reducer: one input and what is known so far give what is known now, what to publish and what to do on disk. Pure.
+"""The checkpoint service's reducer, which decides which events to publish and which storage operations to perform.
 
-A checkpoint goes from request to commit through the log only: the service killed at any moment reads the log again and
-asks for the same things under the same ids.
+Every stage of a checkpoint is recorded in the event log. A restarted service therefore replays the log and makes the
+same requests with the same IDs.
 """
 
 from __future__ import annotations
@@ -28,196 +28,218 @@ from reknit.runtime import msgpack_codec
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, TraceStart
 
 from .pending_checkpoint import (
-    PATIENCE,
-    PATIENCE_AFTER_END,
-    PATIENCE_UPLOAD,
+    TIMEOUT,
+    TIMEOUT_AFTER_END,
+    UPLOAD_TIMEOUT,
     PendingCheckpoint,
     complete,
     covered,
-    missing_in_words,
+    describe_missing,
     on_disk,
     orphans,
     reassign,
 )
 from .schedule import due
-from .state import View, hear, see
+from .state import CheckpointState, apply_event, apply_heartbeat
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Commit:
-    """Write the manifest of a checkpoint whose files are all there, and announce it."""
+    """An action that writes the manifest of a complete checkpoint and publishes the commit."""
 
-    directory: str  # folder of all jobs' checkpoints, or its address
-    draft: bytes  # the encoded `Manifest`, still without number and time
-    began_at: float  # when it was asked for (own clock, seconds)
-    trace: str = ""  # traceparent of the request
+    directory: str  # Path or URL of the checkpoint directory of all jobs.
+    draft: bytes  # The encoded `Manifest`, without its number and timestamp.
+    requested_at: float  # Time of the checkpoint request, in local monotonic seconds.
+    trace: str = ""  # Traceparent of the checkpoint request.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Note:
-    """All files are on their way to an object store: note it if they are all on this machine's disk."""
+class RecordLocalCopy:
+    """An action that records a checkpoint as available locally while its upload is still in progress.
 
-    address: str  # of all jobs' checkpoints
-    draft: bytes  # as in `Commit`
+    The action has an effect only if all files of the checkpoint are on this machine's disk.
+    """
+
+    address: str  # URL of the checkpoint directory of all jobs.
+    draft: bytes  # The encoded `Manifest`, without its number and timestamp.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sweep:
-    """Remove what given-up checkpoints left, and the checkpoints that retention lets go."""
+    """An action that deletes the files of aborted checkpoints and applies the retention policy."""
 
-    directory: str  # folder of all jobs' checkpoints
-    run: str  # the present run
-    keep: int  # how many of the newest stay
-    given_up: tuple[str, ...]  # ids whose files go
-    kept: tuple[str, ...]  # ids of the run's committed checkpoints, as far as the log tells
-    best: str  # by what the best of them stays too
-    after: str  # what it follows; two sweeps after different events are two
+    directory: str  # Path or URL of the checkpoint directory of all jobs.
+    run: str  # ID of the current run.
+    keep: int  # Number of latest checkpoints to keep.
+    aborted: tuple[str, ...]  # IDs of aborted checkpoints.
+    kept: tuple[str, ...]  # IDs of the run's committed checkpoints, according to the event log.
+    best: str  # The `--keep-best` metric, whose best checkpoint is also kept.
+    after: str  # The checkpoint that triggered the cleanup, which keeps separate cleanups from being deduplicated.
 
 
-def decide(view: View, told: ReducerInput) -> Decision[View]:
-    """Take in one input; while the log is replayed nothing is asked for."""
-    event = told.event
+def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointState]:
+    """Update a job's checkpoint state with one event, heartbeat or timer tick, and decide what to do next.
+
+    The result lists the events to publish and the storage operations to perform. Both are empty while the event log is
+    being replayed at startup.
+    """
+    event = input_.event
     if isinstance(event, WorkerHeartbeat):
-        heard = hear(view, event)
-        by_steps = heard is not view and view.spec is not None and view.spec.checkpoint_every_steps > 0
-        return Decision(heard, wake=0.0 if by_steps else None)
+        updated = apply_heartbeat(state, event)
+        by_steps = updated is not state and state.spec is not None and state.spec.checkpoint_every_steps > 0
+        return Decision(updated, wake=0.0 if by_steps else None)
     if isinstance(event, Event):
-        view = see(view, event, told.now, told.trace)
-        if told.seq // STRIDE * STRIDE > view.log_from:
-            view = dataclasses.replace(view, log_from=told.seq // STRIDE * STRIDE)
-    if not told.live or view.spec is None:
-        return Decision(view)
-    woken = not view.live
-    if woken:
-        view = _wake(view, told.now)
-    view = _hold_clock(view, told.now)
-    out, do, reason = _next(view, told.now)
+        state = apply_event(state, event, input_.now, input_.trace)
+        if input_.seq // STRIDE * STRIDE > state.log_from:
+            state = dataclasses.replace(state, log_from=input_.seq // STRIDE * STRIDE)
+    if not input_.live or state.spec is None:
+        return Decision(state)
+    went_live = not state.live
+    if went_live:
+        state = _go_live(state, input_.now)
+    state = _suspend_timeout(state, input_.now)
+    out, do, reason = _next(state, input_.now)
     ended = isinstance(event, CheckpointCommitted | CheckpointFailed)
-    if (woken or ended) and view.spec is not None and view.spec.checkpoint_dir:
+    if (went_live or ended) and state.spec is not None and state.spec.checkpoint_dir:
         after = event.checkpoint if isinstance(event, CheckpointCommitted | CheckpointFailed) else "start"
-        spec = view.spec
+        spec = state.spec
         sweep = Sweep(
-            spec.checkpoint_dir, spec.run, spec.checkpoint_keep, view.given_up, view.kept, spec.keep_best, after
+            spec.checkpoint_dir, spec.run, spec.checkpoint_keep, state.aborted, state.kept, spec.keep_best, after
         )
         do = (*do, sweep)
-    flight = view.flight
-    news = woken or isinstance(event, CheckpointWritten | StepsCommitted)
-    if news and view.spec is not None and flight is not None and on_disk(flight) and covered(flight, view.ledger):
-        do = (Note(view.spec.checkpoint_dir, _draft(view, flight, flight.waits)), *do)
-    return Decision(view, out, reason, do)
+    pending = state.pending
+    progressed = went_live or isinstance(event, CheckpointWritten | StepsCommitted)
+    if (
+        progressed
+        and state.spec is not None
+        and pending is not None
+        and on_disk(pending)
+        and covered(pending, state.ledger)
+    ):
+        do = (RecordLocalCopy(state.spec.checkpoint_dir, _draft(state, pending, pending.waits)), *do)
+    return Decision(state, out, reason, do)
 
 
-def _next(view: View, now: float) -> tuple[tuple[Publication, ...], tuple[object, ...], str]:
-    """Return what to publish, what to do and why."""
-    refusals = tuple(_failure(checkpoint, "another checkpoint is being written") for checkpoint in view.refused)
-    flight = view.flight
-    if flight is None:
-        wanted = due(view, now)
-        if wanted is None or view.spec is None:
+def _next(state: CheckpointState, now: float) -> tuple[tuple[Publication, ...], tuple[object, ...], str]:
+    """Return the next checkpoint events to publish, the storage operations to perform, and a reason for the log."""
+    refusals = tuple(_failure(checkpoint, "another checkpoint is being written") for checkpoint in state.refused)
+    pending = state.pending
+    if pending is None:
+        wanted = due(state, now)
+        if wanted is None or state.spec is None:
             return refusals, (), ""
-        checkpoint = checkpoint_id(view.spec.run, view.log_from + view.asked + 1)
+        checkpoint = checkpoint_id(state.spec.run, state.log_from + state.request_count + 1)
         request = CheckpointRequested(
             checkpoint=checkpoint, at_step=wanted.at_step, reason=wanted.reason, final=wanted.final
         )
-        reason = f"checkpoint {checkpoint} asked for, not before step {wanted.at_step}: {wanted.reason}"
-        asked = Publication(request, id=checkpoint, opens=TraceStart("checkpoint.asked"))
-        return (*refusals, asked), (), reason
-    fault = _fault(view, flight, now)
+        reason = f"requested checkpoint {checkpoint} at step {wanted.at_step} or later: {wanted.reason}"
+        publication = Publication(request, id=checkpoint, opens=TraceStart("checkpoint.asked"))
+        return (*refusals, publication), (), reason
+    fault = _fault(state, pending, now)
     if fault:
-        failure = _failure(flight.checkpoint, fault, flight, superseded=_is_superseded(view, flight))
-        return (*refusals, failure), (), f"{flight.checkpoint} given up: {fault}"
-    if complete(flight) and covered(flight, view.ledger):
-        return refusals, (_commit(view, flight),), f"{flight.checkpoint}: all files of step {flight.step} are there"
-    if orphans(flight):
-        parts = reassign(flight)
-        gone = ", ".join(sorted(flight.gone & set(flight.writers)))
+        failure = _failure(pending.checkpoint, fault, pending, superseded=_is_superseded(state, pending))
+        return (*refusals, failure), (), f"aborted checkpoint {pending.checkpoint}: {fault}"
+    if complete(pending) and covered(pending, state.ledger):
+        return (
+            refusals,
+            (_commit(state, pending),),
+            f"{pending.checkpoint}: all files of step {pending.step} are written",
+        )
+    if orphans(pending):
+        parts = reassign(pending)
+        gone = ", ".join(sorted(pending.gone & set(pending.writers)))
         again = CheckpointRequested(
-            checkpoint=flight.checkpoint, at_step=flight.step, reason=f"{gone} is gone", reassigned=parts
+            checkpoint=pending.checkpoint, at_step=pending.step, reason=f"lost {gone}", reassigned=parts
         )
         key = xxhash.xxh3_64_hexdigest(msgpack_codec.pack(sorted(parts.items())))
-        out = Publication(again, id=f"{flight.checkpoint}-{key}", trace=flight.trace)
-        return (*refusals, out), (), f"{flight.checkpoint}: {gone} is gone, its files go to {', '.join(parts)}"
+        out = Publication(again, id=f"{pending.checkpoint}-{key}", trace=pending.trace)
+        return (*refusals, out), (), f"{pending.checkpoint}: reassigned the files of {gone} to {', '.join(parts)}"
     return refusals, (), ""
 
 
-def _fault(view: View, flight: PendingCheckpoint, now: float) -> str:
-    if flight.fault:
-        return flight.fault
-    if complete(flight) and covered(flight, view.ledger):
+def _fault(state: CheckpointState, pending: PendingCheckpoint, now: float) -> str:
+    if pending.fault:
+        return pending.fault
+    if complete(pending) and covered(pending, state.ledger):
         return ""
-    if _is_superseded(view, flight):
-        return f"the job stops before step {flight.at_step}"
-    if orphans(flight) and not reassign(flight):
-        return f"nobody who holds the copy is left; {missing_in_words(flight)}"
-    patience = PATIENCE_AFTER_END if view.over else PATIENCE
-    if view.spec is not None and is_address(view.spec.checkpoint_dir):
-        patience = PATIENCE_UPLOAD
-    if now - flight.moved_at > patience:
-        lack = missing_in_words(flight)
-        if complete(flight):
-            lack = (
-                f"all files are there, but the ledger ends at step {view.ledger} and the state is that of {flight.step}"
-            )
-        return f"nothing came for {patience:g} s; {lack}"
+    if _is_superseded(state, pending):
+        return f"the job stops before step {pending.at_step}"
+    if orphans(pending) and not reassign(pending):
+        return f"all workers with a copy of the state were lost; {describe_missing(pending)}"
+    timeout = TIMEOUT_AFTER_END if state.over else TIMEOUT
+    if state.spec is not None and is_address(state.spec.checkpoint_dir):
+        timeout = UPLOAD_TIMEOUT
+    if now - pending.progressed_at > timeout:
+        detail = describe_missing(pending)
+        if complete(pending):
+            detail = f"all files of step {pending.step} are written, but the sample ledger ends at step {state.ledger}"
+        return f"no progress for {timeout:g} s; {detail}"
     return ""
 
 
-def _is_superseded(view: View, flight: PendingCheckpoint) -> bool:
+def _is_superseded(state: CheckpointState, pending: PendingCheckpoint) -> bool:
     """Return whether the job stops before the step for which this checkpoint was requested."""
-    return view.ending and not flight.fault and not flight.final and flight.step < 0 and view.reached < flight.at_step
+    return (
+        state.ending
+        and not pending.fault
+        and not pending.final
+        and pending.step < 0
+        and state.reached < pending.at_step
+    )
 
 
 def _failure(
-    checkpoint: str, reason: str, flight: PendingCheckpoint | None = None, *, superseded: bool = False
+    checkpoint: str, reason: str, pending: PendingCheckpoint | None = None, *, superseded: bool = False
 ) -> Publication:
-    step = flight.step if flight else -1
+    step = pending.step if pending else -1
     failed = CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, superseded=superseded)
-    return Publication(failed, id=f"{checkpoint}-failed", trace=flight.trace if flight else "", error=reason)
+    return Publication(failed, id=f"{checkpoint}-failed", trace=pending.trace if pending else "", error=reason)
 
 
-def _commit(view: View, flight: PendingCheckpoint) -> Commit:
-    assert view.spec is not None
-    return Commit(view.spec.checkpoint_dir, _draft(view, flight, flight.files), flight.began_at, flight.trace)
+def _commit(state: CheckpointState, pending: PendingCheckpoint) -> Commit:
+    assert state.spec is not None
+    return Commit(state.spec.checkpoint_dir, _draft(state, pending, pending.files), pending.requested_at, pending.trace)
 
 
-def _draft(view: View, flight: PendingCheckpoint, files: Mapping[int, StoredFile]) -> bytes:
-    spec, terms = view.spec, view.terms
+def _draft(state: CheckpointState, pending: PendingCheckpoint, files: Mapping[int, StoredFile]) -> bytes:
+    spec, terms = state.spec, state.terms
     assert spec is not None
     draft = draft_manifest(
-        [files[number] for number in file_numbers(flight.chunks)],
-        checkpoint=flight.checkpoint,
-        job=view.job,
+        [files[number] for number in file_numbers(pending.chunks)],
+        checkpoint=pending.checkpoint,
+        job=state.job,
         run=spec.run,
-        step=flight.step,
+        step=pending.step,
         terms=terms,
-        generation=flight.generation,
-        chain=flight.chain,
-        parent=view.parent,
-        workers=len(flight.writers),
-        finite=flight.finite,
-        measured={policy.metric_of(spec.keep_best): view.measured[flight.step]} if flight.step in view.measured else {},
+        generation=pending.generation,
+        chain=pending.chain,
+        parent=state.parent,
+        workers=len(pending.writers),
+        finite=pending.finite,
+        measured={policy.metric_of(spec.keep_best): state.measured[pending.step]}
+        if pending.step in state.measured
+        else {},
     )
     return msgpack_codec.encode(draft)
 
 
-def _wake(view: View, now: float) -> View:
-    flight = view.flight
-    if flight is not None:
-        flight = dataclasses.replace(flight, began_at=now, moved_at=now)
-    return dataclasses.replace(view, live=True, marked_at=now, flight=flight)
+def _go_live(state: CheckpointState, now: float) -> CheckpointState:
+    pending = state.pending
+    if pending is not None:
+        pending = dataclasses.replace(pending, requested_at=now, progressed_at=now)
+    return dataclasses.replace(state, live=True, marked_at=now, pending=pending)
 
 
-def _hold_clock(view: View, now: float) -> View:
-    """A checkpoint whose step has not come yet, or a job that does not train, is not late.
+def _suspend_timeout(state: CheckpointState, now: float) -> CheckpointState:
+    """Suspend a pending checkpoint's timeout until its step is reached, and while the job is paused.
 
-    A request may come when the step in flight is agreed upon already: the next one takes it (or a later one: that after
-    which the optimizer steps), and it is written in the one after that. However long a step takes, only then can
-    something be late.
+    A request can arrive too late for the current step. The workers then take the snapshot after the next optimizer step
+    and write it during the following step. The timeout starts only after that, however long a step takes.
     """
-    flight = view.flight
-    if flight is None or flight.step >= 0 or view.over:
-        return view
-    rounds = max(view.terms.accumulate.values(), default=1) if view.terms else 1
-    if view.reached >= flight.at_step + 1 + rounds and view.running:
-        return view
-    return dataclasses.replace(view, flight=dataclasses.replace(flight, moved_at=now))
+    pending = state.pending
+    if pending is None or pending.step >= 0 or state.over:
+        return state
+    rounds = max(state.terms.accumulate.values(), default=1) if state.terms else 1
+    if state.reached >= pending.at_step + 1 + rounds and state.running:
+        return state
+    return dataclasses.replace(state, pending=dataclasses.replace(pending, progressed_at=now))

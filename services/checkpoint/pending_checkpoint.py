@@ -1,4 +1,4 @@
-"""A checkpoint that is being written: its files and writers, the missing chunks, and their reassignment."""
+"""Tracks a checkpoint that is being written, and reassigns the unwritten files of failed workers."""
 
 from __future__ import annotations
 
@@ -9,114 +9,117 @@ from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, assign, file_nu
 from reknit.events import CheckpointHeld, CheckpointWritten
 from reknit.runtime.formatting import some
 
-PATIENCE = 60.0  # seconds without a new file until a checkpoint is given up
-PATIENCE_UPLOAD = 600.0
-"""The same where they go to an object store: the workers say it themselves if that is away, and a line may be slow."""
-PATIENCE_AFTER_END = 15.0  # the same once the run is finished: its workers only write what they had begun
+TIMEOUT = 60.0  # Seconds without a new file after which a checkpoint is aborted.
+UPLOAD_TIMEOUT = 600.0
+"""Replaces `TIMEOUT` for checkpoints in an object store, because uploads can be slow."""
+TIMEOUT_AFTER_END = 15.0  # The timeout after the run has finished, when workers only complete pending writes.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PendingCheckpoint:
-    """A checkpoint that was asked for and is not committed yet."""
+    """A checkpoint that has been requested but not yet committed."""
 
-    checkpoint: str  # its id
-    at_step: int = 0  # not before this many committed steps
-    reason: str = ""  # why it was asked for
+    checkpoint: str  # The checkpoint's ID.
+    at_step: int = 0  # The minimum number of committed steps that the checkpoint must contain.
+    reason: str = ""  # Why the checkpoint was requested.
     final: bool = False  # The workers are about to stop or leave, and wait for this checkpoint.
-    trace: str = ""  # traceparent of the request
-    # began_at, moved_at: when it was asked for, and when something of it was heard last (own clock, seconds).
-    began_at: float = 0.0
-    moved_at: float = 0.0
-    step: int = -1  # steps committed in it; -1 until the first file is written
-    chunks: int = 0  # how many chunks it has
-    # chain, generation, layout: what the first file said.
+    trace: str = ""  # Traceparent of the request.
+    # Times of the request and of the latest progress, in local monotonic seconds.
+    requested_at: float = 0.0
+    progressed_at: float = 0.0
+    step: int = -1  # Number of committed steps in the checkpoint; -1 until the first writer reports.
+    chunks: int = 0  # Number of chunks in the checkpoint.
+    # The next three fields are taken from the first writer's report.
     chain: int = 0
     generation: int = 0
     layout: int = 0
-    writers: tuple[str, ...] = ()  # who holds a copy of the state, in ring order
-    owners: Mapping[int, str] = dataclasses.field(default_factory=dict)  # file number -> who shall write it
-    files: Mapping[int, StoredFile] = dataclasses.field(default_factory=dict)  # file number -> what is durable
+    writers: tuple[str, ...] = ()  # The workers that hold a copy of the state, in ring order.
+    owners: Mapping[int, str] = dataclasses.field(default_factory=dict)  # The worker assigned to each file number.
+    files: Mapping[int, StoredFile] = dataclasses.field(default_factory=dict)  # The durable files, by number.
     waits: Mapping[int, StoredFile] = dataclasses.field(default_factory=dict)
-    """The same of files that are on their node's disk, and on their way to the object store."""
-    gone: frozenset[str] = frozenset()  # workers that left the world or ended since
-    finite: bool = True  # no weight in it is NaN or Inf, as far as is told
+    """The files that are on their node's disk and are being uploaded to the object store, by number."""
+    gone: frozenset[str] = frozenset()  # Workers that have been removed or have exited since the request.
+    finite: bool = True  # False if a writer reported NaN or Inf weights.
     costs: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    """Worker -> seconds that it took from the training there."""
-    fault: str = ""  # why it cannot become a checkpoint, in words; empty if it can
+    """Seconds for which the checkpoint blocked training on each worker."""
+    fault: str = ""  # Why the checkpoint cannot be completed; empty if it can.
 
 
-def without(flight: PendingCheckpoint | None, gone: set[str], members: Mapping[str, int]) -> PendingCheckpoint | None:
-    """Note who of a checkpoint's writers left the world."""
-    if flight is None:
+def without(pending: PendingCheckpoint | None, gone: set[str], members: Mapping[str, int]) -> PendingCheckpoint | None:
+    """Return a copy of an in-progress checkpoint in which the workers in `gone` are marked as no longer available."""
+    if pending is None:
         return None
-    # before the first file nobody knows who has the copy: a worker that is back by then may be one of them
-    before = flight.gone if flight.writers else flight.gone - members.keys()
-    return dataclasses.replace(flight, gone=before | gone)
+    # Until the first report, the writers are unknown, and a worker that has rejoined may be one of them.
+    before = pending.gone if pending.writers else pending.gone - members.keys()
+    return dataclasses.replace(pending, gone=before | gone)
 
 
-def contradiction(flight: PendingCheckpoint, event: CheckpointWritten | CheckpointHeld) -> str:
-    """Say how a writer's state differs from that of the others, empty if it does not."""
-    said = (event.step, event.chunks, event.chain)
-    if said != (flight.step, flight.chunks, flight.chain):
+def state_mismatch(pending: PendingCheckpoint, event: CheckpointWritten | CheckpointHeld) -> str:
+    """Describe how one worker's checkpoint data differs from the other workers', or return an empty string."""
+    reported = (event.step, event.chunks, event.chain)
+    if reported != (pending.step, pending.chunks, pending.chain):
         return (
-            f"{event.worker} holds step {event.step}, chain {event.chain:016x}, {event.chunks} chunks; "
-            f"others step {flight.step}, chain {flight.chain:016x}, {flight.chunks} chunks"
+            f"{event.worker} has step {event.step}, hash {event.chain:016x} and {event.chunks} chunks, but the "
+            f"other workers have step {pending.step}, hash {pending.chain:016x} and {pending.chunks} chunks"
         )
-    if isinstance(event, CheckpointWritten) and event.layout != flight.layout:
+    if isinstance(event, CheckpointWritten) and event.layout != pending.layout:
         return (
-            f"the state of {event.worker} has tensors of other sizes than that of others: keep what only one worker "
-            "has out of what is tracked, and out of tables that were there before the training"
+            f"tensor sizes on {event.worker} differ from those on the other workers: do not store per-worker data "
+            "in tracked objects or in containers that were created before training"
         )
     return ""
 
 
-def missing(flight: PendingCheckpoint) -> tuple[int, ...]:
-    """Return the numbers of the files that are not there yet; empty before the first one told how many there are."""
-    if flight.step < 0:
-        return ()
-    return tuple(number for number in file_numbers(flight.chunks) if number not in flight.files)
+def missing(pending: PendingCheckpoint) -> tuple[int, ...]:
+    """Return the numbers of the checkpoint files that have not been stored yet.
 
-
-def complete(flight: PendingCheckpoint) -> bool:
-    """True when every file is durable."""
-    return flight.step >= 0 and not missing(flight)
-
-
-def on_disk(flight: PendingCheckpoint) -> bool:
-    """True when every file is on its node's disk, whether the object store has it or not."""
-    return flight.step >= 0 and len(flight.waits) == len(file_numbers(flight.chunks))
-
-
-def covered(flight: PendingCheckpoint, step: int) -> bool:
-    """True when the ledger has every step that this state has seen.
-
-    Should all workers be lost, a run goes on from this state: a step that is in its weights and not in the ledger could
-    never be proved to have been taken once.
+    The result is empty until a worker has reported how many files the checkpoint has.
     """
-    return step >= flight.step
+    if pending.step < 0:
+        return ()
+    return tuple(number for number in file_numbers(pending.chunks) if number not in pending.files)
 
 
-def orphans(flight: PendingCheckpoint) -> tuple[int, ...]:
-    """Return the numbers of missing files whose writer is gone."""
-    return tuple(number for number in missing(flight) if flight.owners.get(number, "") in flight.gone)
+def complete(pending: PendingCheckpoint) -> bool:
+    """Return whether all files of the checkpoint are durable."""
+    return pending.step >= 0 and not missing(pending)
 
 
-def reassign(flight: PendingCheckpoint) -> dict[str, tuple[int, ...]]:
-    """Share the orphaned files among those who still hold a copy; empty if nobody does."""
-    left = [worker for worker in flight.writers if worker not in flight.gone]
+def on_disk(pending: PendingCheckpoint) -> bool:
+    """Return whether all files of the checkpoint are on their nodes' disks, regardless of their upload status."""
+    return pending.step >= 0 and len(pending.waits) == len(file_numbers(pending.chunks))
+
+
+def covered(pending: PendingCheckpoint, step: int) -> bool:
+    """Return whether the sample ledger, recorded up to `step`, includes every training step in the checkpoint.
+
+    The sample ledger records which samples each step used. If a run resumed from a checkpoint that is ahead of the
+    ledger, it could not be verified that each sample was used exactly once.
+    """
+    return step >= pending.step
+
+
+def orphans(pending: PendingCheckpoint) -> tuple[int, ...]:
+    """Return the numbers of the unwritten checkpoint files whose assigned worker has failed or left."""
+    return tuple(number for number in missing(pending) if pending.owners.get(number, "") in pending.gone)
+
+
+def reassign(pending: PendingCheckpoint) -> dict[str, tuple[int, ...]]:
+    """Distribute the unwritten checkpoint files of failed workers among the remaining workers, if any."""
+    left = [worker for worker in pending.writers if worker not in pending.gone]
     if not left:
         return {}
-    return {worker: numbers for worker, numbers in assign(orphans(flight), left).items() if numbers}
+    return {worker: numbers for worker, numbers in assign(orphans(pending), left).items() if numbers}
 
 
-def missing_in_words(flight: PendingCheckpoint) -> str:
-    """Return what is missing and who owes it, for people."""
-    if flight.step < 0:
-        return "no worker has written anything"
-    owed: dict[str, list[int]] = {}
-    for number in missing(flight):
-        owed.setdefault(flight.owners.get(number, "?"), []).append(number)
-    return "missing: " + "; ".join(f"{_numbers(numbers)} of {worker}" for worker, numbers in owed.items())
+def describe_missing(pending: PendingCheckpoint) -> str:
+    """Describe which files of a checkpoint are still missing, and which workers should write them."""
+    if pending.step < 0:
+        return "no worker has written a file"
+    by_writer: dict[str, list[int]] = {}
+    for number in missing(pending):
+        by_writer.setdefault(pending.owners.get(number, "?"), []).append(number)
+    return "missing: " + "; ".join(f"{_numbers(numbers)} from {worker}" for worker, numbers in by_writer.items())
 
 
 def _numbers(numbers: Sequence[int]) -> str:

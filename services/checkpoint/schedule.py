@@ -1,4 +1,4 @@
-"""When a checkpoint is asked for. Pure."""
+"""Decides when to request a checkpoint. All functions are pure."""
 
 from __future__ import annotations
 
@@ -6,57 +6,59 @@ import dataclasses
 
 from reknit.checkpoint.policy import interval_for_overhead
 
-from .state import View
+from .state import CheckpointState
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Due:
-    """A checkpoint that should be asked for now."""
+    """A checkpoint that should be requested now."""
 
-    at_step: int  # not before this many committed steps
-    reason: str  # why, in words
+    at_step: int  # The minimum number of committed steps that the checkpoint must contain.
+    reason: str  # Why the checkpoint is due.
     final: bool = False  # The workers are about to stop or leave.
 
 
-def due(view: View, now: float) -> Due | None:
-    """Return what should be asked for, None if nothing.
+def due(state: CheckpointState, now: float) -> Due | None:
+    """Return the checkpoint to request now, or ``None``.
 
-    Steps: at multiples of the interval, at least half an interval after the one before; asked for half an interval
-    ahead, so that the ring can take it at exactly that step; once the step is past, at once. Time: when the interval is
-    over and something was committed since. Both count from the newest request, not from the newest success, so that a
-    failing disk is tried once an interval. Cost: the interval is as long as makes what the last one took from the
-    training the share that was allowed (CheckFreq's rule); the first one is taken soon, to find out.
+    * By steps: at multiples of the interval, and at least half an interval after the previous checkpoint. The request
+      is made half an interval early, so that the workers can save exactly that step.
+    * By time: when the interval has elapsed and a new step has been committed.
+    * By overhead: with an interval that keeps the cost of checkpoints within the allowed fraction of training time, as
+      in CheckFreq. The first checkpoint is taken early to measure the cost.
+
+    Intervals start at the latest request, not at the latest success, so a failing disk is retried once per interval.
     """
-    spec = view.spec
-    if spec is None or not spec.checkpoint_dir or view.over or view.flight is not None:
+    spec = state.spec
+    if spec is None or not spec.checkpoint_dir or state.over or state.pending is not None:
         return None
-    if not view.members or not (view.running or view.stopping):
+    if not state.members or not (state.running or state.stopping):
         return None
-    if view.ending:
-        reason = "job stops" if view.stopping else "too few workers stay"
-        due = not view.going <= view.final
-        return Due(view.reached, reason, final=True) if due and view.reached > max(view.saved, 0) else None
+    if state.ending:
+        reason = "the job is stopping" if state.stopping else "too few workers remain"
+        due = not state.departing <= state.final
+        return Due(state.reached, reason, final=True) if due and state.reached > max(state.saved, 0) else None
     wanted = (
-        _by_steps(view, spec.checkpoint_every_steps)
-        or _by_time(view, spec.checkpoint_every_seconds, now)
-        or _by_time(view, interval_for_overhead(view.cost, spec.checkpoint_overhead), now)
+        _by_steps(state, spec.checkpoint_every_steps)
+        or _by_time(state, spec.checkpoint_every_seconds, now)
+        or _by_time(state, interval_for_overhead(state.cost, spec.checkpoint_overhead), now)
     )
-    course = view.course
-    if wanted is not None and course is not None and wanted.at_step >= course.steps:
-        return None  # after the last step there is no forward pass in which a copy is taken
+    sample_schedule = state.sample_schedule
+    if wanted is not None and sample_schedule is not None and wanted.at_step >= sample_schedule.steps:
+        return None  # The snapshot is taken during a forward pass, and none follows the last step.
     return wanted
 
 
-def _by_steps(view: View, every: int) -> Due | None:
+def _by_steps(state: CheckpointState, every: int) -> Due | None:
     if every <= 0:
         return None
-    target = -(-(2 * view.mark + every) // (2 * every)) * every
-    if view.reached < target - max(1, every // 2):
+    target = -(-(2 * state.mark + every) // (2 * every)) * every
+    if state.reached < target - max(1, every // 2):
         return None
-    return Due(max(target, view.reached), f"every {every} steps")
+    return Due(max(target, state.reached), f"every {every} steps")
 
 
-def _by_time(view: View, seconds: float, now: float) -> Due | None:
-    if seconds <= 0 or now - view.marked_at < seconds or view.reached <= max(view.saved, view.mark):
+def _by_time(state: CheckpointState, seconds: float, now: float) -> Due | None:
+    if seconds <= 0 or now - state.marked_at < seconds or state.reached <= max(state.saved, state.mark):
         return None
-    return Due(view.reached, f"every {seconds:g} s")
+    return Due(state.reached, f"every {seconds:g} s")

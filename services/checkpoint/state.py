@@ -26,7 +26,7 @@ from reknit.events import (
     EvaluationFinished,
     Event,
     JobFinished,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     StepsCommitted,
     Terms,
@@ -38,67 +38,70 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run import lifecycle
-from reknit.sampling.sample_order import SampleSchedule, known_course
+from reknit.sampling.sample_order import SampleSchedule, known_schedule
 
-from .pending_checkpoint import PendingCheckpoint, contradiction, without
+from .pending_checkpoint import PendingCheckpoint, state_mismatch, without
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class View:
-    """What is known of one job."""
+class CheckpointState:
+    """The checkpoint service's state for one job."""
 
-    job: str  # its name
-    spec: JobSubmitted | None = None  # how the present run was submitted; None before
-    terms: Terms | None = None  # what its workers agreed on
-    over: bool = False  # the run is finished
-    stopping: bool = False  # somebody asked for a polite stop
-    running: bool = False  # the newest world trains
-    # worker -> incarnation in the newest world, in ring order.
+    job: str  # The job's name.
+    spec: JobSubmitted | None = None  # The submission of the current run.
+    terms: Terms | None = None  # The workers' run configuration.
+    over: bool = False  # Whether the run has finished.
+    stopping: bool = False  # Whether a graceful stop was requested.
+    running: bool = False  # Whether the latest generation is running, as opposed to paused.
+    # The incarnation of each current member, in ring order.
     members: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)  # worker -> its node, in the newest world
-    generation: int = 0  # of the newest world
-    # worker -> generation in which its present life became a member.
-    came: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    ended: frozenset[str] = frozenset()  # members whose processes have ended since
-    step: int = 0  # committed steps, as far as the log tells; it comes in lots, some seconds late
-    ledger: int = 0  # committed steps with a record in the ledger
-    beaten: int = 0  # committed steps, as far as the newest heartbeats of this generation tell
-    asked: int = 0  # checkpoints asked for in this run so far, as this log tells
-    # the newest multiple of `STRIDE` that the log has come to. One that follows on a lost log begins above the next, so
-    # ids that are counted from here never come again: workers take no checkpoint twice under one id.
+    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)  # The node of each current member.
+    generation: int = 0  # The latest generation.
+    # The generation in which each member's current incarnation was admitted.
+    admitted_in: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    ended: frozenset[str] = frozenset()  # Members that have exited since the latest membership change.
+    step: int = 0  # Committed steps according to the event log, which lags by a few seconds.
+    ledger: int = 0  # Committed steps that are recorded in the sample ledger.
+    heartbeat_step: int = 0  # Committed steps according to the heartbeats of this generation.
+    request_count: int = 0  # Number of checkpoints requested in this run, according to the event log.
+    # The highest multiple of `STRIDE` that the stream sequence has reached. Checkpoint IDs are counted from here. If
+    # the event log is lost, its replacement starts above the next multiple, so IDs are never reused.
     log_from: int = 0
-    mark: int = 0  # committed steps at the newest checkpoint that was asked for or restored
-    marked_at: float = 0.0  # when that was (own clock, seconds)
-    cost: float = 0.0  # seconds that the newest committed checkpoint took from the training
-    saved: int = -1  # committed steps in the newest committed checkpoint of this run, -1 without one
-    parent: str = ""  # id of the newest committed or restored checkpoint
-    leaving: Mapping[str, int] = dataclasses.field(default_factory=dict)  # worker -> incarnation that asked to leave
-    # lives that leave, whose last checkpoint could not be written: it is not tried again for them.
+    mark: int = 0  # The step of the latest requested or restored checkpoint.
+    marked_at: float = 0.0  # Time of that request or restore, in local monotonic seconds.
+    cost: float = 0.0  # Seconds for which the latest committed checkpoint blocked training.
+    saved: int = -1  # The step of this run's latest committed checkpoint; -1 if there is none.
+    parent: str = ""  # ID of the latest committed or restored checkpoint.
+    leaving: Mapping[str, int] = dataclasses.field(default_factory=dict)  # The incarnation of each leaving worker.
+    # Leaving incarnations for which no further final checkpoint is requested.
     final: frozenset[tuple[str, int]] = frozenset()
-    flight: PendingCheckpoint | None = None  # the checkpoint being made
+    pending: PendingCheckpoint | None = None  # The checkpoint in progress.
     last: PendingCheckpoint | None = (
-        None  # the next one: of the run's end, or beside one that workers took of a measured state
+        None  # The checkpoint queued behind it, when workers save a final or evaluated state unrequested.
     )
-    # committed steps -> what `--keep-best` names, of states that no newer checkpoint follows
+    # The `--keep-best` metric by step, for steps after the latest committed checkpoint.
     measured: Mapping[int, float] = dataclasses.field(default_factory=dict)
-    kept: tuple[str, ...] = ()  # ids of the committed ones of this run that are not deleted
-    given_up: tuple[str, ...] = ()  # ids of failed ones, whose files may have to be removed
-    refused: tuple[str, ...] = ()  # ids of requests that came while another one was under way
-    live: bool = False  # inputs are live; False while the log is replayed
+    kept: tuple[str, ...] = ()  # IDs of this run's committed checkpoints that have not been deleted.
+    aborted: tuple[str, ...] = ()  # IDs of aborted checkpoints, whose files may need to be deleted.
+    refused: tuple[str, ...] = ()  # IDs of requests that arrived while another checkpoint was in progress.
+    live: bool = False  # False while the event log is being replayed.
 
     @property
     def run(self) -> str:
-        """Id of the present run, empty before the first."""
+        """The ID of the current run; empty before the first run."""
         return self.spec.run if self.spec else ""
 
     @property
     def reached(self) -> int:
-        """Committed steps, as well as is known."""
-        return max(self.step, self.beaten)
+        """The number of completed training steps, according to the event log or the latest worker heartbeats."""
+        return max(self.step, self.heartbeat_step)
 
     @property
-    def going(self) -> frozenset[tuple[str, int]]:
-        """Lives that leave where too few stay to go on, or all if the run stops politely: soon nobody has the state."""
+    def departing(self) -> frozenset[tuple[str, int]]:
+        """The workers that need a final checkpoint before they exit, as (worker ID, incarnation) pairs.
+
+        These are all workers during a graceful stop, or the leaving workers if too few nodes would remain.
+        """
         members = frozenset(self.members.items())
         if self.stopping:
             return members
@@ -108,223 +111,259 @@ class View:
 
     @property
     def ending(self) -> bool:
-        """A last checkpoint is due, or was asked for."""
-        return bool(self.going)
+        """Whether a final checkpoint is due or has been requested."""
+        return bool(self.departing)
 
     @property
-    def course(self) -> SampleSchedule | None:
-        """The run's course over its data; None before its workers told it."""
-        return known_course(self.terms)
+    def sample_schedule(self) -> SampleSchedule | None:
+        """The mapping of training steps to dataset samples, or ``None`` until the workers have reported it."""
+        return known_schedule(self.terms)
 
 
-def see(view: View, event: Event, now: float, trace: str = "") -> View:  # noqa: C901, PLR0911, PLR0912 - one line a kind
-    """Fold one event of the log into the view."""
+def apply_event(state: CheckpointState, event: Event, now: float, trace: str = "") -> CheckpointState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
+    """Return a job's checkpoint state after applying one event from the event log."""
     match event:
         case JobSubmitted():
-            return _submitted(view, event, now)
+            return _submitted(state, event, now)
         case JobFinished():
-            return dataclasses.replace(view, over=view.over or lifecycle.ends(event, view.run, over=view.over))
-        case JobStopAsked():
-            return dataclasses.replace(view, stopping=not event.at_once)
-        case WorkerRegistered() if view.spec is not None and event.run == view.spec.run and view.terms is None:
-            return dataclasses.replace(view, terms=event.terms)
+            return dataclasses.replace(state, over=state.over or lifecycle.ends(event, state.run, over=state.over))
+        case JobStopRequested():
+            return dataclasses.replace(state, stopping=not event.at_once)
+        case WorkerRegistered() if state.spec is not None and event.run == state.spec.run and state.terms is None:
+            return dataclasses.replace(state, terms=event.terms)
         case WorkerLeaving():
-            return dataclasses.replace(view, leaving={**view.leaving, event.worker: event.incarnation})
+            return dataclasses.replace(state, leaving={**state.leaving, event.worker: event.incarnation})
         case WorldChanged(mode="ring"):
-            return _world(view, event)
+            return _world(state, event)
         case WorkerDying() | WorkerExited():
-            return _ended(view, {event.worker} if view.members.get(event.worker) == event.incarnation else set())
+            return _ended(state, {event.worker} if state.members.get(event.worker) == event.incarnation else set())
         case AgentLeft():
-            return _ended(view, {worker for worker, node in view.nodes.items() if node == event.node})
-        case StepsCommitted() if view.spec is not None and event.run == view.spec.run:
-            step = max(view.step, event.last + 1)
-            return dataclasses.replace(view, step=step, ledger=max(view.ledger, event.last + 1))
-        case CheckpointRestored() if view.spec is not None and event.run == view.spec.run:
-            return _restored(view, event, now)
+            return _ended(state, {worker for worker, node in state.nodes.items() if node == event.node})
+        case StepsCommitted() if state.spec is not None and event.run == state.spec.run:
+            step = max(state.step, event.last + 1)
+            return dataclasses.replace(state, step=step, ledger=max(state.ledger, event.last + 1))
+        case CheckpointRestored() if state.spec is not None and event.run == state.spec.run:
+            return _restored(state, event, now)
         case CheckpointRequested():
-            return _requested(view, event, now, trace)
+            return _requested(state, event, now, trace)
         case CheckpointWritten() | CheckpointHeld():
-            return _heard_of_files(view, event, now)
-        case EvaluationFinished() if view.spec is not None and event.run == view.spec.run:
-            value = policy.value_of(view.spec.keep_best, event.name, event.means)
-            return view if value is None else dataclasses.replace(view, measured={**view.measured, event.step: value})
+            return _on_writer_report(state, event, now)
+        case EvaluationFinished() if state.spec is not None and event.run == state.spec.run:
+            value = policy.value_of(state.spec.keep_best, event.name, event.means)
+            return (
+                state if value is None else dataclasses.replace(state, measured={**state.measured, event.step: value})
+            )
         case CheckpointCommitted():
-            return _committed(view, event)
+            return _committed(state, event)
         case CheckpointFailed():
-            return _failed(view, event)
+            return _failed(state, event)
         case CheckpointDeleted():
-            return dataclasses.replace(view, kept=tuple(c for c in view.kept if c != event.checkpoint))
-    return view
+            return dataclasses.replace(state, kept=tuple(c for c in state.kept if c != event.checkpoint))
+    return state
 
 
-def hear(view: View, pulse: WorkerHeartbeat) -> View:
-    """Take in a heartbeat: how far the run is."""
-    if pulse.generation != view.generation or pulse.committed <= view.beaten:
-        return view
-    return dataclasses.replace(view, beaten=pulse.committed)
+def apply_heartbeat(state: CheckpointState, heartbeat: WorkerHeartbeat) -> CheckpointState:
+    """Update the number of committed steps from a worker's heartbeat."""
+    if heartbeat.generation != state.generation or heartbeat.committed <= state.heartbeat_step:
+        return state
+    return dataclasses.replace(state, heartbeat_step=heartbeat.committed)
 
 
-def _submitted(view: View, event: JobSubmitted, now: float) -> View:
-    if not lifecycle.begins(event, view.run, over=view.over):
-        return view
-    given_up = (*view.given_up, view.flight.checkpoint) if view.flight else view.given_up
-    return View(view.job, spec=event, marked_at=now, given_up=given_up, live=view.live)
+def _submitted(state: CheckpointState, event: JobSubmitted, now: float) -> CheckpointState:
+    if not lifecycle.begins(event, state.run, over=state.over):
+        return state
+    aborted = (*state.aborted, state.pending.checkpoint) if state.pending else state.aborted
+    return CheckpointState(state.job, spec=event, marked_at=now, aborted=aborted, live=state.live)
 
 
-def _world(view: View, event: WorldChanged) -> View:
+def _world(state: CheckpointState, event: WorldChanged) -> CheckpointState:
     members = {member.worker: member.incarnation for member in event.members}
-    gone = {worker for worker, incarnation in view.members.items() if members.get(worker) != incarnation}
+    gone = {worker for worker, incarnation in state.members.items() if members.get(worker) != incarnation}
     gone.update(event.removed)
     return dataclasses.replace(
-        view,
+        state,
         generation=event.generation,
-        came={w: view.came[w] if view.members.get(w) == life else event.generation for w, life in members.items()},
+        admitted_in={
+            w: state.admitted_in[w] if state.members.get(w) == member_incarnation else event.generation
+            for w, member_incarnation in members.items()
+        },
         ended=frozenset(),
         members=members,
         nodes={member.worker: member.node for member in event.members},
         running=event.status == "running",
-        flight=without(view.flight, gone, members),
-        last=without(view.last, gone, members),
+        pending=without(state.pending, gone, members),
+        last=without(state.last, gone, members),
     )
 
 
-def _ended(view: View, workers: set[str]) -> View:
-    """Processes have ended; once the first worker is done with the run no world tells it any more."""
+def _ended(state: CheckpointState, workers: set[str]) -> CheckpointState:
+    """Record that workers have exited, so that their checkpoint files can be reassigned.
+
+    At the end of a run, exits no longer cause membership changes, so they must be tracked separately.
+    """
     if not workers:
-        return view
-    flight, last = (without(one, workers, view.members) for one in (view.flight, view.last))
-    return dataclasses.replace(view, flight=flight, last=last, ended=view.ended | workers)
+        return state
+    pending, last = (without(candidate, workers, state.members) for candidate in (state.pending, state.last))
+    return dataclasses.replace(state, pending=pending, last=last, ended=state.ended | workers)
 
 
-def _holds(view: View, worker: str, generation: int) -> bool:
-    """True if this worker was a member in that generation, and its process lives."""
-    return worker in view.members and view.came[worker] <= generation and worker not in view.ended
+def _holds(state: CheckpointState, worker: str, generation: int) -> bool:
+    """Return whether a worker is alive and has been a member since the given generation."""
+    return worker in state.members and state.admitted_in[worker] <= generation and worker not in state.ended
 
 
-def _restored(view: View, event: CheckpointRestored, now: float) -> View:
-    fault = f"all workers were lost; the run goes on from step {event.step}"
-    flight, last = (
-        dataclasses.replace(one, fault=fault) if one is not None and not 0 <= one.step <= event.step else one
-        for one in (view.flight, view.last)
+def _restored(state: CheckpointState, event: CheckpointRestored, now: float) -> CheckpointState:
+    fault = f"all workers were lost; resuming from step {event.step}"
+    pending, last = (
+        dataclasses.replace(candidate, fault=fault)
+        if candidate is not None and not 0 <= candidate.step <= event.step
+        else candidate
+        for candidate in (state.pending, state.last)
     )
     return dataclasses.replace(
-        view,
+        state,
         step=event.step,
         ledger=event.step,
-        beaten=event.step,
+        heartbeat_step=event.step,
         mark=event.step,
         marked_at=now,
         saved=event.step if event.checkpoint else -1,
-        parent=event.checkpoint or view.parent,
-        flight=flight,
+        parent=event.checkpoint or state.parent,
+        pending=pending,
         last=last,
     )
 
 
-def _requested(view: View, event: CheckpointRequested, now: float, trace: str) -> View:
-    flight = view.flight
-    if flight is not None and flight.checkpoint == event.checkpoint:
+def _requested(state: CheckpointState, event: CheckpointRequested, now: float, trace: str) -> CheckpointState:
+    pending = state.pending
+    if pending is not None and pending.checkpoint == event.checkpoint:
         owners = {number: worker for worker, numbers in event.reassigned.items() for number in numbers}
         if not owners:
-            return view
+            return state
         return dataclasses.replace(
-            view, flight=dataclasses.replace(flight, owners={**flight.owners, **owners}, moved_at=now)
+            state, pending=dataclasses.replace(pending, owners={**pending.owners, **owners}, progressed_at=now)
         )
-    if event.reassigned or event.checkpoint in view.given_up:
-        return view
-    if flight is not None:
-        return dataclasses.replace(view, refused=(*view.refused, event.checkpoint))
+    if event.reassigned or event.checkpoint in state.aborted:
+        return state
+    if pending is not None:
+        return dataclasses.replace(state, refused=(*state.refused, event.checkpoint))
     return dataclasses.replace(
-        view,
-        asked=view.asked + 1,
-        mark=max(view.mark, event.at_step),
+        state,
+        request_count=state.request_count + 1,
+        mark=max(state.mark, event.at_step),
         marked_at=now,
-        # where all leave the ring ends with it; else others go on for a while, and may be told to leave too
-        final=view.final | view.going if event.final and len(view.going) == len(view.members) else view.final,
-        flight=PendingCheckpoint(
-            event.checkpoint, event.at_step, event.reason, final=event.final, trace=trace, began_at=now, moved_at=now
+        # If all members leave, this is the last checkpoint. Otherwise the others may still be asked to leave.
+        final=state.final | state.departing
+        if event.final and len(state.departing) == len(state.members)
+        else state.final,
+        pending=PendingCheckpoint(
+            event.checkpoint,
+            event.at_step,
+            event.reason,
+            final=event.final,
+            trace=trace,
+            requested_at=now,
+            progressed_at=now,
         ),
     )
 
 
-def _heard_of_files(view: View, event: CheckpointWritten | CheckpointHeld, now: float) -> View:
-    """Of a checkpoint under way, or of one that nobody asks for: of the run's last state, or of a measured one."""
-    run = view.run
-    flights = [one for one in (view.flight, view.last) if one is not None]
-    place = next((i for i, one in enumerate(flights) if one.checkpoint == event.checkpoint), -1)
+def _on_writer_report(state: CheckpointState, event: CheckpointWritten | CheckpointHeld, now: float) -> CheckpointState:
+    """Update an in-progress checkpoint with a worker's report that it has taken a snapshot or written a file.
+
+    Workers also save checkpoints without a request, at the end of a run and after an evaluation.
+    """
+    run = state.run
+    queue = [candidate for candidate in (state.pending, state.last) if candidate is not None]
+    index = next((i for i, candidate in enumerate(queue) if candidate.checkpoint == event.checkpoint), -1)
     ends = event.checkpoint == last_checkpoint_id(run, event.step, event.generation)
-    if place < 0:
+    if index < 0:
         if not ends and event.checkpoint != measured_checkpoint_id(run, event.step, event.generation):
-            return view
-        if event.checkpoint in (*view.kept, *view.given_up):
-            return view
-        if not ends and len(flights) > 1:
-            return dataclasses.replace(view, given_up=(*view.given_up, event.checkpoint))
-        # what was asked for at a later step never comes once the run is over, else it comes after this one
-        later = [one for one in flights if one.step < 0]
-        flights = [one for one in flights if one.step >= 0][:1]
-        place = len(flights)
-        # one may have gone, or come back without a copy, before anybody told of this checkpoint
-        left = frozenset(worker for worker in event.writers if not _holds(view, worker, event.generation))
-        why = "the run is over" if ends else "its state was measured"
-        flights.append(PendingCheckpoint(event.checkpoint, event.step, why, began_at=now, moved_at=now, gone=left))
+            return state
+        if event.checkpoint in (*state.kept, *state.aborted):
+            return state
+        if not ends and len(queue) > 1:
+            return dataclasses.replace(state, aborted=(*state.aborted, event.checkpoint))
+        # A checkpoint requested for a later step is dropped if the run has ended, and otherwise queued.
+        later = [candidate for candidate in queue if candidate.step < 0]
+        queue = [candidate for candidate in queue if candidate.step >= 0][:1]
+        index = len(queue)
+        # A writer may have exited, or rejoined without a copy, before the first report on this checkpoint.
+        left = frozenset(worker for worker in event.writers if not _holds(state, worker, event.generation))
+        why = "the run has ended" if ends else "the model was evaluated"
+        queue.append(
+            PendingCheckpoint(event.checkpoint, event.step, why, requested_at=now, progressed_at=now, gone=left)
+        )
         if ends:
-            dropped = {one.checkpoint for one in (view.flight, view.last) if one is not None and one not in flights}
-            everybody = view.final | frozenset(view.members.items())
-            view = dataclasses.replace(view, given_up=(*view.given_up, *sorted(dropped)), final=everybody)
+            dropped = {
+                candidate.checkpoint
+                for candidate in (state.pending, state.last)
+                if candidate is not None and candidate not in queue
+            }
+            all_members = state.final | frozenset(state.members.items())
+            state = dataclasses.replace(state, aborted=(*state.aborted, *sorted(dropped)), final=all_members)
         else:
-            flights += later
-    folded = dataclasses.replace(view, flight=flights[place])
-    folded = _written(folded, event, now) if isinstance(event, CheckpointWritten) else _told(folded, event, now)
-    assert folded.flight is not None
-    flights[place] = folded.flight
-    return dataclasses.replace(folded, flight=flights[0], last=flights[1] if len(flights) > 1 else None)
+            queue += later
+    updated = dataclasses.replace(state, pending=queue[index])
+    updated = (
+        _written(updated, event, now) if isinstance(event, CheckpointWritten) else _on_copy_held(updated, event, now)
+    )
+    assert updated.pending is not None
+    queue[index] = updated.pending
+    return dataclasses.replace(updated, pending=queue[0], last=queue[1] if len(queue) > 1 else None)
 
 
-def _written(view: View, event: CheckpointWritten, now: float) -> View:
-    view = _told(view, event, now)
-    flight = view.flight
-    if flight is None or flight.checkpoint != event.checkpoint or flight.fault:
-        return view
-    if not INDEX_NUMBER <= event.chunk < flight.chunks:
-        fault = f"{event.worker} wrote chunk {event.chunk} of {flight.chunks}"
-        return dataclasses.replace(view, flight=dataclasses.replace(flight, fault=fault))
+def _written(state: CheckpointState, event: CheckpointWritten, now: float) -> CheckpointState:
+    state = _on_copy_held(state, event, now)
+    pending = state.pending
+    if pending is None or pending.checkpoint != event.checkpoint or pending.fault:
+        return state
+    if not INDEX_NUMBER <= event.chunk < pending.chunks:
+        fault = f"{event.worker} wrote chunk {event.chunk} of {pending.chunks}"
+        return dataclasses.replace(state, pending=dataclasses.replace(pending, fault=fault))
     stored = StoredFile(number=event.chunk, file=event.file, bytes=event.bytes, hash=event.hash, worker=event.worker)
     if event.waits:
         return dataclasses.replace(
-            view,
-            flight=dataclasses.replace(
-                flight, waits={**flight.waits, event.chunk: stored}, finite=flight.finite and event.finite
+            state,
+            pending=dataclasses.replace(
+                pending, waits={**pending.waits, event.chunk: stored}, finite=pending.finite and event.finite
             ),
         )
-    files = {event.chunk: stored, **flight.files}  # written twice: the first one counts
-    costs = {**flight.costs, event.worker: flight.costs.get(event.worker, 0.0) + event.cost}
+    files = {event.chunk: stored, **pending.files}  # If a file is written twice, the first copy counts.
+    costs = {**pending.costs, event.worker: pending.costs.get(event.worker, 0.0) + event.cost}
     return dataclasses.replace(
-        view, flight=dataclasses.replace(flight, files=files, finite=flight.finite and event.finite, costs=costs)
+        state, pending=dataclasses.replace(pending, files=files, finite=pending.finite and event.finite, costs=costs)
     )
 
 
-def _told(view: View, event: CheckpointWritten | CheckpointHeld, now: float) -> View:
-    """Somebody holds the copy: what is to be written and by whom is known from the first one on."""
-    flight = view.flight
-    if flight is None or flight.checkpoint != event.checkpoint or flight.fault:
-        return view
-    if flight.step < 0:
-        flight = _first_told(view, flight, event)
-    if isinstance(event, CheckpointWritten) and not flight.files and not flight.waits:
-        flight = dataclasses.replace(flight, layout=event.layout)
-    fault = contradiction(flight, event)
+def _on_copy_held(state: CheckpointState, event: CheckpointWritten | CheckpointHeld, now: float) -> CheckpointState:
+    """Record that a worker has taken a snapshot of the training state for the checkpoint in progress.
+
+    The first such report determines the checkpoint's files and which worker writes each of them.
+    """
+    pending = state.pending
+    if pending is None or pending.checkpoint != event.checkpoint or pending.fault:
+        return state
+    if pending.step < 0:
+        pending = _assign_files(state, pending, event)
+    if isinstance(event, CheckpointWritten) and not pending.files and not pending.waits:
+        pending = dataclasses.replace(pending, layout=event.layout)
+    fault = state_mismatch(pending, event)
     if fault:
-        return dataclasses.replace(view, flight=dataclasses.replace(flight, fault=fault))
-    flight = dataclasses.replace(flight, moved_at=now)
-    return dataclasses.replace(view, flight=flight, mark=max(view.mark, event.step), step=max(view.step, event.step))
+        return dataclasses.replace(state, pending=dataclasses.replace(pending, fault=fault))
+    pending = dataclasses.replace(pending, progressed_at=now)
+    return dataclasses.replace(
+        state, pending=pending, mark=max(state.mark, event.step), step=max(state.step, event.step)
+    )
 
 
-def _first_told(view: View, flight: PendingCheckpoint, event: CheckpointWritten | CheckpointHeld) -> PendingCheckpoint:
-    writers = event.writers or tuple(view.members) or (event.worker,)
+def _assign_files(
+    state: CheckpointState, pending: PendingCheckpoint, event: CheckpointWritten | CheckpointHeld
+) -> PendingCheckpoint:
+    writers = event.writers or tuple(state.members) or (event.worker,)
     parts = assign(file_numbers(event.chunks), writers)
     return dataclasses.replace(
-        flight,
+        pending,
         step=event.step,
         chunks=event.chunks,
         chain=event.chain,
@@ -334,30 +373,30 @@ def _first_told(view: View, flight: PendingCheckpoint, event: CheckpointWritten 
     )
 
 
-def _committed(view: View, event: CheckpointCommitted) -> View:
-    if view.flight is not None and view.flight.checkpoint == event.checkpoint:
-        cost = max(view.flight.costs.values(), default=0.0)  # the ring waits for the slowest
-        view = dataclasses.replace(view, flight=view.last, last=None, cost=cost)
+def _committed(state: CheckpointState, event: CheckpointCommitted) -> CheckpointState:
+    if state.pending is not None and state.pending.checkpoint == event.checkpoint:
+        cost = max(state.pending.costs.values(), default=0.0)  # The ring waits for the slowest worker.
+        state = dataclasses.replace(state, pending=state.last, last=None, cost=cost)
     return dataclasses.replace(
-        view,
+        state,
         parent=event.checkpoint,
         saved=event.step,
-        measured={step: value for step, value in view.measured.items() if step > event.step},
-        kept=(*(c for c in view.kept if c != event.checkpoint), event.checkpoint),
-        given_up=tuple(c for c in view.given_up if c != event.checkpoint),
+        measured={step: value for step, value in state.measured.items() if step > event.step},
+        kept=(*(c for c in state.kept if c != event.checkpoint), event.checkpoint),
+        aborted=tuple(c for c in state.aborted if c != event.checkpoint),
     )
 
 
-def _failed(view: View, event: CheckpointFailed) -> View:
-    refused = tuple(c for c in view.refused if c != event.checkpoint)
-    view = dataclasses.replace(view, refused=refused)
-    flight = view.flight
-    if flight is None or flight.checkpoint != event.checkpoint:
-        lost = view.last is not None and view.last.checkpoint == event.checkpoint
-        return dataclasses.replace(view, last=None, given_up=(*view.given_up, event.checkpoint)) if lost else view
-    # a worker says what is wrong with its disk; where its writers are gone the others may still have a later state
-    final = view.final
-    if flight.final:
-        final = final | view.going if event.worker else final - view.going
-    given_up = (*view.given_up, event.checkpoint)
-    return dataclasses.replace(view, flight=view.last, last=None, given_up=given_up, final=final)
+def _failed(state: CheckpointState, event: CheckpointFailed) -> CheckpointState:
+    refused = tuple(c for c in state.refused if c != event.checkpoint)
+    state = dataclasses.replace(state, refused=refused)
+    pending = state.pending
+    if pending is None or pending.checkpoint != event.checkpoint:
+        lost = state.last is not None and state.last.checkpoint == event.checkpoint
+        return dataclasses.replace(state, last=None, aborted=(*state.aborted, event.checkpoint)) if lost else state
+    # Do not retry after a worker's storage error. Do retry if the writers were lost, since others have the state.
+    final = state.final
+    if pending.final:
+        final = final | state.departing if event.worker else final - state.departing
+    aborted = (*state.aborted, event.checkpoint)
+    return dataclasses.replace(state, pending=state.last, last=None, aborted=aborted, final=final)

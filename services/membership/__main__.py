@@ -1,4 +1,4 @@
-"""`python -m reknit.services.membership`."""
+"""Entry point of `python -m reknit.services.membership`."""
 
 from .app import main
 

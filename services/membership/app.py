@@ -1,7 +1,4 @@
-"""The service's process: the runner over the reducer, and the one thing it does itself: dialling.
-
-The only asyncio of this folder.
-"""
+"""The membership service's process, which runs the reducer and performs its TCP probes."""
 
 from __future__ import annotations
 
@@ -21,8 +18,8 @@ from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError
 from reknit.service_runner.service import Service, run_process, run_service
 
-from .decide import DIAL_TIMEOUT, DIALS, Dial, decide
-from .state import View
+from .decide import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe, decide
+from .state import MembershipState
 
 NAME = "membership"
 _UNREACHABLE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT})
@@ -33,72 +30,76 @@ _log = log.get(NAME)
 def main() -> None:
     """Run the service until SIGTERM."""
     proposer = f"{NAME}-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
-    dialler = Dialler(proposer)
+    prober = TcpProber(proposer)
     service = Service(
         name=NAME,
-        about="decides which workers take part in a job, and tells them",
-        initial=functools.partial(View, proposer=proposer),
+        about="detects worker failures and publishes membership changes",
+        initial=functools.partial(MembershipState, proposer=proposer),
         decide=decide,
-        pulses=True,
+        heartbeats=True,
         disconnects=True,
-        act=dialler.act,
+        act=prober.act,
         span="verdict",
-        beside=lambda _bus, _runner: dialler.dials,
+        beside=lambda _bus, _runner: prober.probes,
     )
     run_process(NAME, run_service(service))
 
 
-class Dialler:
-    """Dials workers that may be gone, side by side, and publishes what it learns."""
+class TcpProber:
+    """Probes possibly failed workers over TCP, and publishes `worker.unreachable` for each failed probe."""
 
     def __init__(self, observer: str) -> None:
         self._observer = observer
-        self.dials = Tasks()  # those under way
+        self.probes = Tasks()  # The probes in progress.
 
     async def act(self, bus: Bus, job: str, action: Any) -> None:
-        """Begin a dial; returns at once, so that many workers are dialled at the same time."""
-        self.dials.start(self._check(bus, job, action))
+        """Start a probe in the background, so that many workers can be probed concurrently."""
+        self.probes.start(self._check(bus, job, action))
 
-    async def _check(self, bus: Bus, job: str, dial: Dial) -> None:
-        found = await check(dial.address)
+    async def _check(self, bus: Bus, job: str, probe: TcpProbe) -> None:
+        found = await check(probe.address)
         if found is None:
             return
         refused, error = found
-        out = dial.failed(job, self._observer, error, refused=refused, unique=secrets.token_hex(6))
+        out = probe.failed(job, self._observer, error, refused=refused, unique=secrets.token_hex(6))
         try:
             await bus.publish(job, out.event, id=out.id)
         except ReknitError as problem:
-            _log.warning("dial result not published", job=job, worker=dial.worker, reason=str(problem))
+            _log.warning(
+                "failed to publish the result of a TCP probe", job=job, worker=probe.worker, reason=str(problem)
+            )
 
 
 async def check(address: str) -> tuple[bool, str] | None:
-    """Dial an address a few times; None if somebody answers, or nothing is known as the address makes no sense.
+    """Probe an address by connecting to it repeatedly.
 
-    Else (True, error) if nobody listens there any more, (False, error) if host or path do not answer.
+    Returns:
+        ``None`` if no attempt failed or the address is invalid. Otherwise ``(refused, error)``, where ``refused`` is
+        True if the port is closed and False if the host is unreachable.
     """
     try:
         host, port = split(address)
     except UsageError:
         return None
-    for pause in DIALS:
+    for pause in PROBE_DELAYS:
         await asyncio.sleep(pause)
-        if (failed := await _dial(host, port)) is not None:
+        if (failed := await _connect(host, port)) is not None:
             return failed
     return None
 
 
-async def _dial(host: str, port: int) -> tuple[bool, str] | None:
+async def _connect(host: str, port: int) -> tuple[bool, str] | None:
     try:
-        async with asyncio.timeout(DIAL_TIMEOUT):
+        async with asyncio.timeout(PROBE_TIMEOUT):
             _, writer = await asyncio.open_connection(host, port)
     except ConnectionRefusedError as error:
         return True, os.strerror(error.errno or errno.ECONNREFUSED)
     except TimeoutError:
-        return False, f"no answer within {DIAL_TIMEOUT:g} s"
+        return False, f"timed out after {PROBE_TIMEOUT:g} s"
     except OSError as error:
         if error.errno in _UNREACHABLE:
             return False, os.strerror(error.errno)
-        return None  # our own trouble, such as too many open files, says nothing about the worker
+        return None  # A local error, such as too many open files, is no evidence about the worker.
     writer.close()
     with contextlib.suppress(OSError):
         await writer.wait_closed()

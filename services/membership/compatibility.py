@@ -8,7 +8,7 @@ from itertools import zip_longest
 from reknit.events import Content, Terms, WorkerRegistered
 from reknit.sampling.dataset_content import differing
 
-from .admission import may_begin
+from .admission import may_start
 from .state import LocalObservations, LogState, Worker, WorkerIncarnation
 
 # ---------------------------------------------------------------------------------------------------- Run configuration
@@ -21,31 +21,34 @@ _PLAIN = (
 
 
 def configuration_difference(job: Terms, worker: Terms) -> str:
-    """Return the first difference with which the worker could not take part at all, or an empty string."""
+    """Describe the first configuration difference that prevents a worker from joining; empty if there is none."""
     for name in _PLAIN:
         ours, theirs = getattr(job, name), getattr(worker, name)
         if ours != theirs:
             return f"{name} differs: the job has {ours}, this worker has {theirs}"
     if job.drawn != worker.drawn and job.order == "stream":
         return (
-            "the stream differs: it begins with other samples here. Other files, another order of them, or a shuffle "
-            "without a seed of its own?"
+            "the stream starts with different samples on this worker. Check for different files, a different "
+            "file order, or an unseeded shuffle."
         )
     if job.drawn != worker.drawn:
         return (
-            "the sampler differs: it gives the samples of the first epoch in another order here. It draws from "
-            "something that is not the same everywhere: the time, a process's number, hash() or a set"
+            "the sampler yields the first epoch in a different order on this worker. Check whether it depends on "
+            "the time, the process ID, hash() or a set."
         )
     if job.parameters != worker.parameters:
         return _parameters(job.parameters, worker.parameters)
     if job.verify != worker.verify:
         ours, theirs = ("on" if terms.verify else "off" for terms in (job, worker))
-        return f"verify_weights differs: the job has it {ours}, this worker {theirs}"
+        return f"verify_weights differs: the job has it {ours}, this worker has it {theirs}"
     return ""
 
 
 def numerics_difference(job: Terms, worker: Terms) -> str:
-    """Return the first difference that lets the worker compute other bits than the job's, or an empty string."""
+    """Describe a difference between a worker's numerical settings and the job's, or return an empty string.
+
+    Such a difference could prevent bitwise identical results.
+    """
     for name in sorted(job.numerics.keys() | worker.numerics.keys()):
         ours, theirs = job.numerics.get(name, "nothing"), worker.numerics.get(name, "nothing")
         if ours != theirs:
@@ -54,39 +57,46 @@ def numerics_difference(job: Terms, worker: Terms) -> str:
 
 
 def _parameters(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str:
-    """Name the first tensor that is missing, added or of another shape; order counts, it is the reduction's."""
-    for index, (mine, its) in enumerate(zip_longest(ours, theirs)):
-        if mine == its:
+    """Describe the first difference between the job's list of model tensors and a worker's list.
+
+    The order of the tensors matters, because it defines the layout of the all-reduce.
+    """
+    for index, (job_tensor, other_tensor) in enumerate(zip_longest(ours, theirs)):
+        if job_tensor == other_tensor:
             continue
-        if mine is None:
-            return f"tensor {index} is one too many: this worker tracks '{its}', the job tracks {len(ours)}"
-        if its is None:
-            return f"tensor {index} is missing: the job tracks '{mine}', this worker only {len(theirs)}"
-        return f"tensor {index} differs: the job has '{mine}', this worker has '{its}'"
+        if job_tensor is None:
+            return f"tensor {index} is unexpected: this worker tracks '{other_tensor}', but the job tracks {len(ours)}"
+        if other_tensor is None:
+            return (
+                f"tensor {index} is missing: the job tracks '{job_tensor}', but this worker tracks only {len(theirs)} "
+                "tensors"
+            )
+        return f"tensor {index} differs: the job has '{job_tensor}', this worker has '{other_tensor}'"
     return ""
 
 
 # --------------------------------------------------------------------------------------------------- Dataset and script
-# Before a ring begins, the data that most of the workers have are the run's, of equally many those of who came first.
-# Whoever comes later is compared with a worker that is there.
+# Before a ring starts, the majority of workers defines the run's dataset; a tie goes to the earliest worker. A worker
+# that joins later is compared with a current member.
 #
-# A script may have been edited since the run began, or not have been copied to a node. Modules may differ between nodes
-# (one that holds their paths, say): they count where the node itself has run another text, or where several agree.
+# A script may have been edited since the run started, or not copied to a node. Imported modules may legitimately differ
+# between nodes, for example in local paths. A module is therefore only compared with the version that the same node
+# ran before, or with a version on which several nodes agree.
 
 
 _LISTED = 4
 
 
-def mismatched_workers(record: LogState, sight: LocalObservations, now: float) -> dict[WorkerIncarnation, str]:
-    """Return workers that must not begin together with the others, and why; nobody before a ring may begin."""
-    if record.knit or record.began:
+def mismatched_workers(log_state: LogState, local: LocalObservations, now: float) -> dict[WorkerIncarnation, str]:
+    """Return the workers to reject at the start of training because their dataset differs, each with the reason."""
+    if log_state.has_ring or log_state.has_committed:
         return {}
-    there = sorted((w for w in record.workers.values() if w.life not in record.endings), key=lambda w: w.seq)
-    return minority_datasets(there) if may_begin(record, sight, there, now) else {}
+    present = sorted((w for w in log_state.workers.values() if w.key not in log_state.endings), key=lambda w: w.seq)
+    return minority_datasets(present) if may_start(log_state, local, present, now) else {}
 
 
 def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]:
-    """Return those of the workers, in order of arrival, whose data are not those of most, and why."""
+    """Return the workers whose dataset differs from the majority's, each with the reason."""
     groups: list[list[Worker]] = []
     for worker in workers:
         alike = next((g for g in groups if differing(g[0].content, worker.content) is None), None)
@@ -96,52 +106,56 @@ def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]
             alike.append(worker)
     if len(groups) < 2:
         return {}
-    most = max(groups, key=len)
-    return {w.life: _describe_dataset_difference(most[0], w) for group in groups if group is not most for w in group}
+    majority = max(groups, key=len)
+    return {
+        w.key: _describe_dataset_difference(majority[0], w) for group in groups if group is not majority for w in group
+    }
 
 
-def dataset_difference(record: LogState, event: WorkerRegistered) -> str:
-    """Why a newcomer's data do not fit those of a run that has begun; empty if they do."""
-    if not record.began and not record.knit:
+def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str:
+    """Describe how a joining worker's dataset differs from that of a started run; empty if it matches."""
+    if not log_state.has_committed and not log_state.has_ring:
         return ""
-    there = sorted((w for w in record.workers.values() if w.life in record.lives), key=lambda w: w.seq)
-    known = next((w for w in there if w.content.samples and w.worker != event.worker), None)
+    present = sorted((w for w in log_state.workers.values() if w.key in log_state.member_keys), key=lambda w: w.seq)
+    known = next((w for w in present if w.content.samples and w.worker != event.worker), None)
     if known is None or differing(known.content, event.terms.content) is None:
         return ""
     return _describe_dataset_difference(known, Worker(event.worker, 0, "", 0, "", content=event.terms.content))
 
 
-def content_of(record: LogState) -> Content:
-    """Return what the dataset held in a run, for one that goes on from it; of who was let in."""
-    there = (w for w in record.workers.values() if w.life not in record.refusals and w.content.samples)
-    return next(there, Worker("", 0, "", 0, "")).content if record.began else record.content
+def content_of(log_state: LogState) -> Content:
+    """Return the fingerprint of the job's dataset, which is used to detect changed data when the run is resumed."""
+    present = (w for w in log_state.workers.values() if w.key not in log_state.refusals and w.content.samples)
+    return next(present, Worker("", 0, "", 0, "")).content if log_state.has_committed else log_state.content
 
 
-def dataset_change(record: LogState, event: WorkerRegistered) -> str:
-    """Say what the first worker of a run finds changed in its data since the run before; empty if nothing is."""
-    which = differing(record.content, event.terms.content)
+def dataset_change(log_state: LogState, event: WorkerRegistered) -> str:
+    """Describe how the first worker's dataset differs from that of the resumed run; empty if it matches."""
+    which = differing(log_state.content, event.terms.content)
     if which is None:
         return ""
-    return f"the dataset has changed since the run was interrupted: {_samples(which)} hold other content now"
+    return f"the dataset has changed since the run was interrupted (different content in {_samples(which)})"
 
 
-def script_difference(record: LogState, event: WorkerRegistered) -> str:
-    """Name a file of the newcomer's script that is not what the others run; empty if there is none."""
+def script_difference(log_state: LogState, event: WorkerRegistered) -> str:
+    """Describe the first source file in which a joining worker differs from the others; empty if there is none."""
     for place, (name, digest) in enumerate(event.terms.code.items()):
-        known = [(w.node, w.code[name]) for w in record.workers.values() if name in w.code]
-        here = {text for node, text in known if node == event.node}
+        known = [(w.node, w.code[name]) for w in log_state.workers.values() if name in w.code]
+        on_node = {text for node, text in known if node == event.node}
         agreed = {text for _, text in known} if place == 0 or len({node for node, _ in known}) > 1 else set()
-        right = here or (agreed if len(agreed) == 1 else set())
-        if right and digest not in right:
-            return f"{name} is not what the others run: it was changed since the run began, or not copied to this node"
+        reference = on_node or (agreed if len(agreed) == 1 else set())
+        if reference and digest not in reference:
+            return (
+                f"{name} differs from the other workers' copy: it was edited during the run or not copied to this node"
+            )
     return ""
 
 
-def _describe_dataset_difference(right: Worker, other: Worker) -> str:
-    what = _samples(differing(right.content, other.content) or ())
+def _describe_dataset_difference(reference: Worker, other: Worker) -> str:
+    what = _samples(differing(reference.content, other.content) or ())
     return (
-        f"its data or labels differ from those of {right.worker}: {what} of the dataset hold other content there. "
-        "Check for different files or file order, an unseeded split (see --seed), and values from hash() or a set."
+        f"its data or labels differ from those of {reference.worker} in {what} of the dataset. Check for different "
+        "files or file order, an unseeded split (see --seed), and values from hash() or a set."
     )
 
 

@@ -17,15 +17,15 @@ from reknit.events import (
     Alert,
     CheckpointRestored,
     Content,
-    DrainAsked,
+    DrainRequested,
     Event,
     HostsListed,
     JobFinished,
     JobInexact,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
-    NodeHeld,
+    NodeQuarantined,
     RingBroken,
     RingRecovered,
     StepsCommitted,
@@ -46,7 +46,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run import lifecycle
-from reknit.sampling.sample_order import known_course
+from reknit.sampling.sample_order import known_schedule
 
 from . import admission, compatibility, quarantine, remediation
 from .compatibility import (
@@ -78,394 +78,440 @@ from .state import (
 # -------------------------------------------------------------------------------------------- Job, node and ring events
 
 
-def apply_event(record: LogState, event: Event, seq: int, at: float = 0.0) -> LogState:
-    """Return the record after one event of the job's log; the same object if the event changes nothing."""
-    now = dataclasses.replace(record, clock=max(record.clock, at))
+def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) -> LogState:
+    """Return a job's membership state after one event, or the same object if the event has no effect."""
+    now = dataclasses.replace(log_state, clock=max(log_state.clock, at))
     after = _dispatch(now, event, seq)
-    return record if after is now else after
+    return log_state if after is now else after
 
 
-def _dispatch(record: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one line a kind
+def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
     change = dataclasses.replace
     match event:
-        case JobSubmitted() if lifecycle.begins(event, record.run, over=record.over is not None):
-            return _submitted(record, event)
+        case JobSubmitted() if lifecycle.begins(event, log_state.run, over=log_state.over is not None):
+            return _submitted(log_state, event)
         case JobScaled():
-            record = change(record, scale_seq=max(seq, record.scale_seq))
-            scaled = change(record, scaled=max(0, event.workers), scaled_for=event.alert)
-            return remediation.done(scaled, event) if record.open else record
-        case HostsListed() if record.open and event.run == record.run:
-            return change(record, hosts=event.hosts, nodes=admission.match_hosts(record.nodes, event.hosts))
-        case DrainAsked():
-            return _drain(change(record, drain_seq=max(seq, record.drain_seq)), event)
-        case Alert() if record.open:
-            return remediation.note(record, event)
-        case JobStopAsked() if record.open and (record.stop is None or event.at_once):
-            return change(record, stop=event)
-        case JobInexact() if event.run == record.run:
-            return change(record, inexact_told=record.inexact_told | {(event.worker, event.incarnation)})
-        case JobFinished() if lifecycle.ends(event, record.run, over=record.over is not None):
-            return change(record, over=event)
-        case AgentJoined() if event.run == record.run:
-            return _node_joined(record, event, seq)
+            log_state = change(log_state, scale_seq=max(seq, log_state.scale_seq))
+            scaled = change(log_state, scaled=max(0, event.workers), scaled_for=event.alert)
+            return remediation.done(scaled, event) if log_state.open else log_state
+        case HostsListed() if log_state.open and event.run == log_state.run:
+            return change(log_state, hosts=event.hosts, nodes=admission.match_hosts(log_state.nodes, event.hosts))
+        case DrainRequested():
+            return _drain(change(log_state, drain_seq=max(seq, log_state.drain_seq)), event)
+        case Alert() if log_state.open:
+            return remediation.note(log_state, event)
+        case JobStopRequested() if log_state.open and (log_state.stop is None or event.at_once):
+            return change(log_state, stop=event)
+        case JobInexact() if event.run == log_state.run:
+            return change(
+                log_state, inexact_announced=log_state.inexact_announced | {(event.worker, event.incarnation)}
+            )
+        case JobFinished() if lifecycle.ends(event, log_state.run, over=log_state.over is not None):
+            return change(log_state, over=event)
+        case AgentJoined() if event.run == log_state.run:
+            return _node_joined(log_state, event, seq)
         case AgentLeft():
-            return _node_left(record, event)
-        case NodeHeld() if event.run == record.run:
-            return change(record, kept_told=put(record.kept_told, (event.node, event.cause), event.until))
-        case RingBroken() if event.generation == record.generation:
-            return _broken(record, event)
-        case RingRecovered() if event.generation == record.generation:
-            return _whole(record)
-        case StepsCommitted() if event.run == record.run:
-            record = _whole(record) if event.generation == record.generation else record
-            return change(record, began=True, committed=max(record.committed, event.last + 1))
-        case CheckpointRestored() if event.run == record.run:
-            return _restored(record, event)
+            return _node_left(log_state, event)
+        case NodeQuarantined() if event.run == log_state.run:
+            return change(
+                log_state,
+                announced_quarantines=put(log_state.announced_quarantines, (event.node, event.cause), event.until),
+            )
+        case RingBroken() if event.generation == log_state.generation:
+            return _broken(log_state, event)
+        case RingRecovered() if event.generation == log_state.generation:
+            return _ring_healthy(log_state)
+        case StepsCommitted() if event.run == log_state.run:
+            log_state = _ring_healthy(log_state) if event.generation == log_state.generation else log_state
+            return change(log_state, has_committed=True, committed=max(log_state.committed, event.last + 1))
+        case CheckpointRestored() if event.run == log_state.run:
+            return _restored(log_state, event)
         case WorldChanged():
-            return _world(record, event, seq)
+            return _world(log_state, event, seq)
         case TargetsSet():
-            record = change(record, targets_seq=max(seq, record.targets_seq))
-            return change(record, targets=event.targets) if event.run == record.run else record
-    return _apply_worker_event(record, event, seq)
+            log_state = change(log_state, targets_seq=max(seq, log_state.targets_seq))
+            return change(log_state, targets=event.targets) if event.run == log_state.run else log_state
+    return _apply_worker_event(log_state, event, seq)
 
 
-def _submitted(record: LogState, event: JobSubmitted) -> LogState:
-    # Members of an earlier run are forgotten; the generation goes on, it is the fencing token of all runs.
+def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:
+    # The generation is a fencing token for all runs of the job, so it carries over. The members do not.
     return LogState(
         spec=event,
         mode=event.mode,
-        generation=record.generation,
-        world_seq=record.world_seq,
-        targets_seq=record.targets_seq,
-        drain_seq=record.drain_seq,
-        scale_seq=record.scale_seq,
-        clock=record.clock,
-        content=compatibility.content_of(record) if event.resume else Content(),
+        generation=log_state.generation,
+        world_seq=log_state.world_seq,
+        targets_seq=log_state.targets_seq,
+        drain_seq=log_state.drain_seq,
+        scale_seq=log_state.scale_seq,
+        clock=log_state.clock,
+        content=compatibility.content_of(log_state) if event.resume else Content(),
     )
 
 
-def _drain(record: LogState, event: DrainAsked) -> LogState:
-    if not record.open:
-        return record
-    record, target = remediation.done(record, event), event.target
+def _drain(log_state: LogState, event: DrainRequested) -> LogState:
+    if not log_state.open:
+        return log_state
+    log_state, target = remediation.done(log_state, event), event.target
     if event.replace:
-        return remediation.replaced(record, target)
-    node = record.nodes.get(target)
+        return remediation.replaced(log_state, target)
+    node = log_state.nodes.get(target)
     if node is None:
-        return dataclasses.replace(record, drains=record.drains | {target})
-    return dataclasses.replace(record, nodes=put(record.nodes, target, dataclasses.replace(node, draining=True)))
+        return dataclasses.replace(log_state, drains=log_state.drains | {target})
+    return dataclasses.replace(log_state, nodes=put(log_state.nodes, target, dataclasses.replace(node, draining=True)))
 
 
-def _node_joined(record: LogState, event: AgentJoined, seq: int) -> LogState:
-    node = Node(event.node, event.nproc, event.client_id, seq, event.host, event.labels, event.gossip, room=event.room)
+def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
+    node = Node(
+        event.node, event.nproc, event.client_id, seq, event.host, event.labels, event.gossip, capacity=event.capacity
+    )
     if event.again:
-        record = _with_workers_of(record, event.node, seq)
-        before = record.nodes.get(event.node)
+        log_state = _with_workers_of(log_state, event.node, seq)
+        before = log_state.nodes.get(event.node)
         if before is not None and not before.left:
             same = dataclasses.replace(before, client_id=event.client_id, seq=seq)
-            return dataclasses.replace(record, nodes=put(record.nodes, event.node, same))
-    goes_on = bool(record.nodes) and all(known.left for known in record.nodes.values())
-    # the platform took all nodes away and gives them back: nobody has flapped, and what had failed is tried again
-    dampers = {} if goes_on else record.dampers
-    if event.node in record.nodes and not goes_on:
-        damper = quarantine.came(dampers.get(event.node, Damper()), record.clock)
+            return dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, same))
+    resumed = bool(log_state.nodes) and all(known.left for known in log_state.nodes.values())
+    # If all nodes were preempted and now return, this is not flapping, and earlier failures are forgiven.
+    dampers = {} if resumed else log_state.dampers
+    if event.node in log_state.nodes and not resumed:
+        damper = quarantine.rejoined(dampers.get(event.node, Damper()), log_state.clock)
         dampers = put(dampers, event.node, damper)
-    if record.hosts:
-        node = admission.match_hosts({node.node: node}, record.hosts)[node.node]
-    started = {name: s for name, s in record.started.items() if s.node != event.node}  # a new agent starts anew
-    return dataclasses.replace(record, nodes=put(record.nodes, event.node, node), started=started, dampers=dampers)
-
-
-def _with_workers_of(record: LogState, node: str, seq: int) -> LogState:
-    """An agent says once more that it is there, for the log was lost: its workers are those that it had."""
-    workers = {
-        name: dataclasses.replace(w, seq=max(w.seq, seq)) if w.node == node else w for name, w in record.workers.items()
-    }
-    return dataclasses.replace(record, workers=workers)
-
-
-def _node_left(record: LogState, event: AgentLeft) -> LogState:
-    node = record.nodes.get(event.node)
-    going = [life for life, where in record.living.items() if where == event.node]
-    if lifecycle.is_old_news(event, node.seq if node is not None else -1, lives=bool(going) and record.mode == "ring"):
-        return record
-    if node is not None:
-        left = dataclasses.replace(node, left=True, lost=event.lost)
-        record = dataclasses.replace(record, nodes=put(record.nodes, event.node, left))
-    detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
-    for life in going:
-        ending = Ending("left", observe("leave", life[0], event.node, detail), event.node)
-        if event.swept and record.stop is None:
-            killed = f"{event.reason}, and its guard kills what is left of node {event.node}"
-            ending = Ending("died", observe("dying", life[0], f"guard of {event.node}", killed), event.node)
-        record = end_incarnation(record, life, ending)
-    return record
-
-
-def _broken(record: LogState, event: RingBroken) -> LogState:
-    names = {m.worker for m in record.members}
-    if (event.worker, event.incarnation) not in record.lives or event.peer not in names - {event.worker}:
-        return record
-    return dataclasses.replace(record, breaks=(*record.breaks, event))
-
-
-def _whole(record: LogState) -> LogState:
-    """A step came round: the ring of the present world is whole."""
-    inside = {m.worker for m in record.members}
-    return dataclasses.replace(record, relinks=0, linkage=LinkHistory(), apart=record.apart - inside)
-
-
-def _restored(record: LogState, event: CheckpointRestored) -> LogState:
-    base = record.base if record.began else event.step
-    workers, who = record.workers, record.workers.get(event.worker)
-    if who is not None and who.life not in record.endings:  # the others learn from it
-        workers = put(workers, who.worker, dataclasses.replace(who, current=True))
-    # what comes from memory was committed, though the log may not say so yet
+    if log_state.hosts:
+        node = admission.match_hosts({node.node: node}, log_state.hosts)[node.node]
+    started = {
+        name: s for name, s in log_state.started.items() if s.node != event.node
+    }  # Forget the old agent's workers.
     return dataclasses.replace(
-        record, committed=event.step, base=base, began=record.began or event.memory, workers=workers
+        log_state, nodes=put(log_state.nodes, event.node, node), started=started, dampers=dampers
     )
 
 
-def _world(record: LogState, event: WorldChanged, seq: int) -> LogState:
-    if event.generation <= record.generation:
-        return dataclasses.replace(record, world_seq=max(seq, record.world_seq))
-    before = record.members
-    record = dataclasses.replace(record, generation=event.generation, world_seq=seq)
-    if event.run != record.run or event.mode == "restart":
-        return record
-    record = _count_break(record, event)
+def _with_workers_of(log_state: LogState, node: str, seq: int) -> LogState:
+    """Keep a node's workers when its agent announces itself again after the event log was lost."""
+    workers = {
+        name: dataclasses.replace(w, seq=max(w.seq, seq)) if w.node == node else w
+        for name, w in log_state.workers.items()
+    }
+    return dataclasses.replace(log_state, workers=workers)
+
+
+def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
+    node = log_state.nodes.get(event.node)
+    affected = [process for process, where in log_state.living.items() if where == event.node]
+    if lifecycle.is_stale_leave(
+        event, node.seq if node is not None else -1, has_live_process=bool(affected) and log_state.mode == "ring"
+    ):
+        return log_state
+    if node is not None:
+        left = dataclasses.replace(node, left=True, lost=event.lost)
+        log_state = dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, left))
+    detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
+    for process in affected:
+        ending = Ending("left", observe("leave", process[0], event.node, detail), event.node)
+        if event.swept and log_state.stop is None:
+            killed = f"{event.reason}; remaining processes on node {event.node} were killed"
+            ending = Ending("died", observe("dying", process[0], f"subreaper of {event.node}", killed), event.node)
+        log_state = end_incarnation(log_state, process, ending)
+    return log_state
+
+
+def _broken(log_state: LogState, event: RingBroken) -> LogState:
+    names = {m.worker for m in log_state.members}
+    if (event.worker, event.incarnation) not in log_state.member_keys or event.peer not in names - {event.worker}:
+        return log_state
+    return dataclasses.replace(log_state, breaks=(*log_state.breaks, event))
+
+
+def _ring_healthy(log_state: LogState) -> LogState:
+    """Reset the link failure history, because the current ring has completed a step."""
+    inside = {m.worker for m in log_state.members}
+    return dataclasses.replace(log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside)
+
+
+def _restored(log_state: LogState, event: CheckpointRestored) -> LogState:
+    base = log_state.base if log_state.has_committed else event.step
+    workers, restorer = log_state.workers, log_state.workers.get(event.worker)
+    if restorer is not None and restorer.key not in log_state.endings:  # The other workers sync from this worker.
+        workers = put(workers, restorer.worker, dataclasses.replace(restorer, current=True))
+    # A state restored from memory was committed, even if the event log does not show that yet.
+    return dataclasses.replace(
+        log_state,
+        committed=event.step,
+        base=base,
+        has_committed=log_state.has_committed or event.memory,
+        workers=workers,
+    )
+
+
+def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
+    if event.generation <= log_state.generation:
+        return dataclasses.replace(log_state, world_seq=max(seq, log_state.world_seq))
+    before = log_state.members
+    log_state = dataclasses.replace(log_state, generation=event.generation, world_seq=seq)
+    if event.run != log_state.run or event.mode == "restart":
+        return log_state
+    log_state = _count_break(log_state, event)
     now = {(m.worker, m.incarnation) for m in event.members}
     for member in before:
-        life = (member.worker, member.incarnation)
-        if life not in now and life not in record.endings:
+        process = (member.worker, member.incarnation)
+        if process not in now and process not in log_state.endings:
             about = [e for e in event.evidence if e.about == member.worker]
             evidence = about[0] if about else observe("join", member.worker, event.decided_by, event.reason)
-            record = end_incarnation(record, life, Ending("evicted", evidence, member.node))
-            if any(e.source == "progress" and e.certain for e in about):  # it hung until the others gave it up
-                alone, hung = _one_node(record.nodes.values()), f"{member.worker} hung"
-                dampers = quarantine.failed(record.dampers, member.node, record.clock, hung, alone=alone)
-                record = dataclasses.replace(record, dampers=dampers)
-    if event.status == "running" and not any(w.current and w.life in now for w in record.workers.values()):
-        # nobody has state: all begin together, from a checkpoint or from fresh weights
+            log_state = end_incarnation(log_state, process, Ending("evicted", evidence, member.node))
+            if any(e.source == "progress" and e.certain for e in about):  # The worker was evicted for hanging.
+                alone, hung = _one_node(log_state.nodes.values()), f"{member.worker} hung"
+                dampers = quarantine.failed(log_state.dampers, member.node, log_state.clock, hung, alone=alone)
+                log_state = dataclasses.replace(log_state, dampers=dampers)
+    if event.status == "running" and not any(w.current and w.key in now for w in log_state.workers.values()):
+        # No member has the state yet, so all start together from a checkpoint or from initial weights.
         workers = {
-            name: dataclasses.replace(w, current=True) if w.life in now else w for name, w in record.workers.items()
+            name: dataclasses.replace(w, current=True) if w.key in now else w for name, w in log_state.workers.items()
         }
-        record = dataclasses.replace(record, workers=workers)
+        log_state = dataclasses.replace(log_state, workers=workers)
     old = {(m.worker, m.incarnation) for m in before}
-    knit = bool(now) and (event.status == "running" or (record.knit and bool(old & now)))
-    at_work = record.at_work if event.planned else event.generation
-    return dataclasses.replace(record, world=event, breaks=(), knit=knit, at_work=at_work)
-
-
-def _count_break(record: LogState, event: WorldChanged) -> LogState:
-    """Count a relink of unchanged members, and the link that made it necessary."""
-    lives = {(m.worker, m.incarnation) for m in event.members}
-    if lives < record.lives and not event.apart:  # a death mends no link
-        return dataclasses.replace(record, linkage=record.linkage.among({worker for worker, _ in lives}))
-    if lives != record.lives or not record.breaks:
-        return dataclasses.replace(record, relinks=0, linkage=LinkHistory(), apart=record.apart | set(event.apart))
+    has_ring = bool(now) and (event.status == "running" or (log_state.has_ring and bool(old & now)))
+    oldest_running_generation = log_state.oldest_running_generation if event.planned else event.generation
     return dataclasses.replace(
-        record,
-        relinks=record.relinks + 1,
-        links=links_with_this_break(record),
-        linkage=record.linkage.after(record.members, record.breaks),
+        log_state, world=event, breaks=(), has_ring=has_ring, oldest_running_generation=oldest_running_generation
+    )
+
+
+def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
+    """Update the connection failure history of the all-reduce ring after a membership change.
+
+    If the same workers reconnect, this counts the retry and records the connection that failed.
+    """
+    processes = {(m.worker, m.incarnation) for m in event.members}
+    if (
+        processes < log_state.member_keys and not event.partitioned
+    ):  # Removing a dead worker does not repair other links.
+        return dataclasses.replace(log_state, linkage=log_state.linkage.among({worker for worker, _ in processes}))
+    if processes != log_state.member_keys or not log_state.breaks:
+        return dataclasses.replace(
+            log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned | set(event.partitioned)
+        )
+    return dataclasses.replace(
+        log_state,
+        relinks=log_state.relinks + 1,
+        links=links_with_this_break(log_state),
+        linkage=log_state.linkage.after(log_state.members, log_state.breaks),
     )
 
 
 # -------------------------------------------------------------------------------------------------------- Worker events
-# A *life* is a worker ID together with its incarnation.
 
 
 _KEPT_FAILURES = 256
-_RUNS = frozenset("RSI")  # kernel process states of a process that runs or could: running, sleeping, idle
+_RUNNABLE_STATES = frozenset("RSI")  # Kernel states of a process that is not frozen: running, sleeping, idle.
 
 
-def _apply_worker_event(record: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one line a kind
-    """Return the record after one event of a worker; the same object if it changes nothing."""
+def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
+    """Return a job's membership state after an event about a worker, or the same object if nothing changes."""
     match event:
-        case WorkerStarted() if record.open:
-            return _started(record, event)
+        case WorkerStarted() if log_state.open:
+            return _started(log_state, event)
         case WorkerRegistered():
-            return _on_registered(record, event, seq)
+            return _on_registered(log_state, event, seq)
         case WorkerRefused():
-            return _on_refused(record, event)
-        case WorkerDying() if record.open:
-            return _dying(record, event)
-        case WorkerExited() if record.open:
-            return _exited(record, event)
-        case WorkerFailed() if record.open and event.rank < 0:
-            return _failed(record, event)
-        case WorkerLeasing() if record.open:
-            life = {(event.worker, event.incarnation)}
-            return dataclasses.replace(record, leasing=record.leasing - life if event.over else record.leasing | life)
+            return _on_refused(log_state, event)
+        case WorkerDying() if log_state.open:
+            return _dying(log_state, event)
+        case WorkerExited() if log_state.open:
+            return _exited(log_state, event)
+        case WorkerFailed() if log_state.open and event.rank < 0:
+            return _failed(log_state, event)
+        case WorkerLeasing() if log_state.open:
+            process = {(event.worker, event.incarnation)}
+            return dataclasses.replace(
+                log_state, leasing=log_state.leasing - process if event.over else log_state.leasing | process
+            )
         case WorkerLeaving() | WorkerCaughtUp() | WorkerFinished() | WorkerStuck() | WorkerUnreachable():
-            worker = live_worker(record, event.worker, event.incarnation)
+            worker = live_worker(log_state, event.worker, event.incarnation)
         case _:
-            return record
-    match event:  # of one that lives
+            return log_state
+    match event:  # The remaining events only apply to a live worker.
         case _ if worker is None:
-            return record
-        case WorkerLeaving(idle=True):  # it has handed its slots over: the ring goes on without it
-            detail = f"it left as asked: {event.reason}" if event.reason else "it left as asked"
+            return log_state
+        case WorkerLeaving(idle=True):  # The worker has handed over its slots, so the ring can continue without it.
+            detail = f"left gracefully: {event.reason}" if event.reason else "left gracefully"
             evidence = observe("leave", event.worker, event.worker, detail)
-            return end_incarnation(record, worker.life, Ending("left", evidence, worker.node))
+            return end_incarnation(log_state, worker.key, Ending("left", evidence, worker.node))
         case WorkerLeaving():
-            return update_worker(record, worker, leaving=True, unsaved=event.unsaved)
+            return update_worker(log_state, worker, leaving=True, unsaved=event.unsaved)
         case WorkerCaughtUp():
-            return update_worker(record, worker, current=True)
+            return update_worker(log_state, worker, current=True)
         case WorkerFinished():
-            return _finished(record, worker, event) if record.open else record
+            return _finished(log_state, worker, event) if log_state.open else log_state
         case WorkerStuck():
-            return update_worker(record, worker, frozen="" if event.state[:1] in _RUNS else event.state)
+            return update_worker(log_state, worker, frozen="" if event.state[:1] in _RUNNABLE_STATES else event.state)
         case WorkerUnreachable():
-            return _unreachable(record, worker, event) if worker.address == event.address else record
+            return _unreachable(log_state, worker, event) if worker.address == event.address else log_state
 
 
-def _started(record: LogState, event: WorkerStarted) -> LogState:
-    record = _ended_with_their_agent(record, event)
-    known = record.workers.get(event.worker)
+def _started(log_state: LogState, event: WorkerStarted) -> LogState:
+    log_state = _ended_with_their_agent(log_state, event)
+    known = log_state.workers.get(event.worker)
     older = known is not None and known.node == event.node and known.incarnation < event.incarnation
-    if known is not None and older and known.life not in record.endings:
-        detail = f"its agent started it anew (pid {event.pid})"
-        record = end_incarnation(
-            record, known.life, Ending("died", observe("join", event.worker, event.node, detail), known.node)
+    if known is not None and older and known.key not in log_state.endings:
+        detail = f"restarted by its agent (pid {event.pid})"
+        log_state = end_incarnation(
+            log_state, known.key, Ending("died", observe("join", event.worker, event.node, detail), known.node)
         )
     started = Started(event.worker, event.incarnation, event.node)
-    record = mark_node_found(record, event.node)
+    log_state = mark_node_found(log_state, event.node)
     return dataclasses.replace(
-        record, started=put(record.started, event.worker, started), drains=record.drains - {event.worker}
+        log_state, started=put(log_state.started, event.worker, started), drains=log_state.drains - {event.worker}
     )
 
 
-def _ended_with_their_agent(record: LogState, event: WorkerStarted) -> LogState:
-    """An agent that starts workers was alone in its name: whoever an agent before it started went with that one.
+def _ended_with_their_agent(log_state: LogState, event: WorkerStarted) -> LogState:
+    """Mark the workers of a node's previous agent as dead, since a node has only one agent at a time.
 
-    Its own may have registered before its `node.joined` was stored: theirs are later incarnations.
+    The new agent's workers may register before its `node.joined` is stored. Their incarnation numbers are higher.
     """
-    node = record.nodes.get(event.node)
+    node = log_state.nodes.get(event.node)
     if node is None:
-        return record
-    for known in record.workers.values():
+        return log_state
+    for known in log_state.workers.values():
         earlier = known.seq < node.seq and known.incarnation < event.incarnation
-        if known.node == event.node and earlier and known.life not in record.endings:
-            evidence = observe("join", known.worker, event.node, f"the agent of {event.node} was started anew")
-            record = end_incarnation(record, known.life, Ending("died", evidence, known.node))
-    return record
+        if known.node == event.node and earlier and known.key not in log_state.endings:
+            evidence = observe("join", known.worker, event.node, f"agent of {event.node} was restarted")
+            log_state = end_incarnation(log_state, known.key, Ending("died", evidence, known.node))
+    return log_state
 
 
-def _of_this_run(record: LogState, life: WorkerIncarnation) -> bool:
-    """True if the process was forked or let in during this run; late news of an earlier run's processes is not ours."""
-    forked, known = record.started.get(life[0]), record.workers.get(life[0])
+def _of_this_run(log_state: LogState, process: WorkerIncarnation) -> bool:
+    """Return whether the process was forked or admitted during this run, as opposed to an earlier run."""
+    forked, known = log_state.started.get(process[0]), log_state.workers.get(process[0])
     return (
-        life in record.endings
-        or (forked is not None and forked.incarnation == life[1])
-        or (known is not None and known.life == life)
+        process in log_state.endings
+        or (forked is not None and forked.incarnation == process[1])
+        or (known is not None and known.key == process)
     )
 
 
-def _life_of(record: LogState, event: WorkerDying | WorkerExited) -> WorkerIncarnation:
-    """The life that ended; a process that came back after an eviction may have a newer one than its agent knows."""
-    known = record.workers.get(event.worker)
+def _ended_incarnation(log_state: LogState, event: WorkerDying | WorkerExited) -> WorkerIncarnation:
+    """Return the worker ID and incarnation number of the process that an exit event refers to.
+
+    If the worker was evicted and rejoined, its incarnation number is higher than the one that its agent reports.
+    """
+    known = log_state.workers.get(event.worker)
     if (
         known is not None
         and (known.node, known.pid) == (event.node, event.pid)
         and known.incarnation > event.incarnation
     ):
-        return known.life
+        return known.key
     return event.worker, event.incarnation
 
 
-def _dying(record: LogState, event: WorkerDying) -> LogState:
-    """The process ends; what that means beyond its place in the ring is told by its exit."""
-    ended = [live_worker(record, *_life_of(record, event)), *(_of_pid(record, event, *o) for o in event.others.items())]
+def _dying(log_state: LogState, event: WorkerDying) -> LogState:
+    """Mark a worker as terminated as soon as its process starts to exit, so that recovery can start early.
+
+    The exit event that follows supplies the cause.
+    """
+    ended = [
+        live_worker(log_state, *_ended_incarnation(log_state, event)),
+        *(_of_pid(log_state, event, *o) for o in event.others.items()),
+    ]
     for worker in ended:
         if worker is not None:
-            detail = f"its process (pid {worker.pid}) is ending"
-            asked = event.expected or record.stop is not None or record.is_leaving(worker.member("active"))
+            detail = f"process {worker.pid} is exiting"
+            requested = event.expected or log_state.stop is not None or log_state.is_leaving(worker.member("active"))
             evidence = observe("dying", worker.worker, f"agent of {event.node}", detail)
-            record = end_incarnation(record, worker.life, Ending("left" if asked else "died", evidence, worker.node))
-    return record
+            log_state = end_incarnation(
+                log_state, worker.key, Ending("left" if requested else "died", evidence, worker.node)
+            )
+    return log_state
 
 
-def _of_pid(record: LogState, event: WorkerDying, name: str, pid: int) -> Worker | None:
-    """The worker that is this very process, if its life goes on."""
-    known = record.workers.get(name)
-    if known is None or (known.node, known.pid) != (event.node, pid) or known.life in record.endings:
+def _of_pid(log_state: LogState, event: WorkerDying, name: str, pid: int) -> Worker | None:
+    """Return the live worker with this name and process ID, if any."""
+    known = log_state.workers.get(name)
+    if known is None or (known.node, known.pid) != (event.node, pid) or known.key in log_state.endings:
         return None
     return known
 
 
-def _exited(record: LogState, event: WorkerExited) -> LogState:
-    life = _life_of(record, event)
-    before = record.endings.get(life)
-    if not _of_this_run(record, life) or (before is not None and before.code is not None):
-        return record
-    worker = live_worker(record, *life)
-    known = record.workers.get(event.worker)
-    registered = known is not None and known.life == life
-    asked = record.stop is not None or (worker is not None and record.is_leaving(worker.member("active")))
-    polite = (
+def _exited(log_state: LogState, event: WorkerExited) -> LogState:
+    process = _ended_incarnation(log_state, event)
+    before = log_state.endings.get(process)
+    if not _of_this_run(log_state, process) or (before is not None and before.code is not None):
+        return log_state
+    worker = live_worker(log_state, *process)
+    known = log_state.workers.get(event.worker)
+    registered = known is not None and known.key == process
+    requested = log_state.stop is not None or (worker is not None and log_state.is_leaving(worker.member("active")))
+    graceful = (
         event.expected
-        or asked
-        or record.mode != "ring"  # Restart mode counts one failure per attempt, not one per process.
-        or (event.code == 0 and not registered)  # a script that never joined the ring and ended well
-        or (before is not None and (before.how in ("finished", "left") or before.evidence.source == "audit"))
+        or requested
+        or log_state.mode != "ring"  # Restart mode counts one failure per attempt, not one per process.
+        or (event.code == 0 and not registered)  # The script succeeded without joining the ring.
+        or (before is not None and (before.how in ("finished", "left") or before.evidence.source == "verification"))
     )
-    if not polite:
-        if not _at_the_door(record, event.node, life):
-            record = dataclasses.replace(record, restarts=record.restarts + 1)
-        if not any(_is_of(f, life) for f in record.failures):
-            record = _fail(record, life, event, registered=registered)
+    if not graceful:
+        if not _is_quarantined_non_member(log_state, event.node, process):
+            log_state = dataclasses.replace(log_state, restarts=log_state.restarts + 1)
+        if not any(_is_of(f, process) for f in log_state.failures):
+            log_state = _fail(log_state, process, event, registered=registered)
     if before is not None:
-        return end_incarnation(record, life, dataclasses.replace(before, code=event.code))
-    evidence = observe("exit", event.worker, f"agent of {event.node}", f"its agent reaped it ({_how_it_ended(event)})")
-    return end_incarnation(record, life, Ending("left" if polite else "died", evidence, event.node, code=event.code))
+        return end_incarnation(log_state, process, dataclasses.replace(before, code=event.code))
+    evidence = observe("exit", event.worker, f"agent of {event.node}", f"process exited ({_describe_exit(event)})")
+    return end_incarnation(
+        log_state, process, Ending("left" if graceful else "died", evidence, event.node, code=event.code)
+    )
 
 
-def _is_of(failure: Failure, life: WorkerIncarnation) -> bool:
-    return (failure.worker, failure.incarnation) == life
+def _is_of(failure: Failure, process: WorkerIncarnation) -> bool:
+    return (failure.worker, failure.incarnation) == process
 
 
-def _at_the_door(record: LogState, node: str, life: WorkerIncarnation) -> bool:
-    """True if the life is in no world and its node is in quarantine: what it does there costs the job nothing."""
-    damper = record.dampers.get(node)
-    return damper is not None and record.clock < damper.quarantined_until and life not in record.lives
+def _is_quarantined_non_member(log_state: LogState, node: str, process: WorkerIncarnation) -> bool:
+    """Return whether a worker is on a quarantined node and has not joined the job.
+
+    The failure of such a worker does not count toward `--max-restarts`.
+    """
+    damper = log_state.dampers.get(node)
+    return damper is not None and log_state.clock < damper.quarantined_until and process not in log_state.member_keys
 
 
-def _how_it_ended(event: WorkerExited) -> str:
-    """Say how a process ended: signal, memory, exit code, and its last words."""
+def _describe_exit(event: WorkerExited) -> str:
+    """Describe a process exit: the signal, or the exit code and the last line of stderr."""
     if event.code < 0 or event.signal:
         text = f"signal {-event.code}" if event.code < 0 else f"signal {event.signal}"
         return text + (", out of memory" if event.out_of_memory else "")
     text = f"exit code {event.code}"
-    last = _last_words(event.stderr_tail)
+    last = _error_lines(event.stderr_tail)
     return f"{text}: {last[-1]}" if event.code and last else text
 
 
-def _last_words(text: str) -> list[str]:
-    """Lines of a traceback or of what was printed, without the hints that stand behind an error."""
+def _error_lines(text: str) -> list[str]:
+    """Return the non-empty lines of a traceback or of stderr, without `hint:` lines."""
     lines = [line.strip() for line in text.splitlines()]
     return [line for line in lines if line and not line.startswith("hint:")]
 
 
-def _failed(record: LogState, event: WorkerFailed) -> LogState:
-    life = (event.worker, event.incarnation)
-    before = record.endings.get(life)
-    told = before is not None and (before.how != "died" or any(_is_of(f, life) for f in record.failures))
-    if told or not _of_this_run(record, life):
-        return record
-    worker = live_worker(record, *life)
-    record = _fail(record, life, event, registered=worker is not None)
-    evidence = observe("exit", event.worker, event.worker, f"its script raised {_summary(event)}")
-    if before is not None:  # that it is gone was seen first; this is why
-        return end_incarnation(record, life, dataclasses.replace(before, evidence=evidence))
+def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
+    process = (event.worker, event.incarnation)
+    before = log_state.endings.get(process)
+    already_recorded = before is not None and (
+        before.how != "died" or any(_is_of(f, process) for f in log_state.failures)
+    )
+    if already_recorded or not _of_this_run(log_state, process):
+        return log_state
+    worker = live_worker(log_state, *process)
+    log_state = _fail(log_state, process, event, registered=worker is not None)
+    evidence = observe("exit", event.worker, event.worker, f"script raised {_summary(event)}")
+    if before is not None:  # The exit was reported first, and this event supplies the cause.
+        return end_incarnation(log_state, process, dataclasses.replace(before, evidence=evidence))
     if worker is None:
-        return record  # its exit follows and ends it
-    return end_incarnation(record, life, Ending("died", evidence, worker.node))
+        return log_state  # The exit event that follows ends the incarnation.
+    return end_incarnation(log_state, process, Ending("died", evidence, worker.node))
 
 
 def _summary(event: WorkerFailed) -> str:
-    lines = _last_words(event.traceback)
+    lines = _error_lines(event.traceback)
     return lines[-1] if lines else event.error
 
 
@@ -476,53 +522,53 @@ def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
 
 
 def _fail(
-    record: LogState, life: WorkerIncarnation, event: WorkerFailed | WorkerExited, *, registered: bool
+    log_state: LogState, process: WorkerIncarnation, event: WorkerFailed | WorkerExited, *, registered: bool
 ) -> LogState:
     """Record a failure, and count it against the worker's node unless the node cannot be at fault."""
     step = event.step if isinstance(event, WorkerFailed) else event.last_step
     new_failure = functools.partial(
         Failure,
-        worker=life[0],
-        incarnation=life[1],
-        step=step if step >= 0 else record.committed,
+        worker=process[0],
+        incarnation=process[1],
+        step=step if step >= 0 else log_state.committed,
         registered=registered,
-        committed=record.committed,
-        at=record.clock,
-        leased=life in record.leasing,
+        committed=log_state.committed,
+        at=log_state.clock,
+        leased=process in log_state.leasing,
     )
     if isinstance(event, WorkerFailed):
         failure = new_failure(
             text=_summary(event), cause="exception", error_type=event.error_type, usage_error=event.usage_error
         )
     else:
-        failure = new_failure(text=_how_it_ended(event), cause=_cause_of_exit(event), log=event.log)
-    dampers = record.dampers
+        failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)
+    dampers = log_state.dampers
     if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.
-        alone = _one_node(record.nodes.values())
-        dampers = quarantine.failed(dampers, _node_of(record, life), record.clock, failure.text, alone=alone)
+        alone = _one_node(log_state.nodes.values())
+        dampers = quarantine.failed(dampers, _node_of(log_state, process), log_state.clock, failure.text, alone=alone)
     return dataclasses.replace(
-        record,
+        log_state,
         dampers=dampers,
-        failures=(*record.failures, failure)[-_KEPT_FAILURES:],
+        failures=(*log_state.failures, failure)[-_KEPT_FAILURES:],
         # The earlier steps are committed, even if their ledger records have not arrived yet.
-        began=record.began or step > record.base,
+        has_committed=log_state.has_committed or step > log_state.base,
     )
 
 
 def _one_node(nodes: Iterable[Node]) -> bool:
-    """True if one node at most is there."""
+    """Return whether the job has at most one node left."""
     return sum(not node.left for node in nodes) <= 1
 
 
-def _node_of(record: LogState, life: WorkerIncarnation) -> str:
-    known, forked = record.workers.get(life[0]), record.started.get(life[0])
+def _node_of(log_state: LogState, process: WorkerIncarnation) -> str:
+    known, forked = log_state.workers.get(process[0]), log_state.started.get(process[0])
     return known.node if known is not None else forked.node if forked is not None else ""
 
 
-def _finished(record: LogState, worker: Worker, event: WorkerFinished) -> LogState:
-    asked = record.stop is not None or record.is_leaving(worker.member("active"))
-    complete = not asked or (record.terms is not None and event.step >= _steps_of(record.terms))
-    evidence = observe("leave", event.worker, event.worker, f"it finished at step {event.step}")
+def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> LogState:
+    requested = log_state.stop is not None or log_state.is_leaving(worker.member("active"))
+    complete = not requested or (log_state.terms is not None and event.step >= _steps_of(log_state.terms))
+    evidence = observe("leave", event.worker, event.worker, f"finished at step {event.step}")
     ending = Ending(
         "finished",
         evidence,
@@ -532,47 +578,47 @@ def _finished(record: LogState, worker: Worker, event: WorkerFinished) -> LogSta
         state_hash=event.state_hash,
         generation=event.generation,
     )
-    return end_incarnation(record, worker.life, ending)
+    return end_incarnation(log_state, worker.key, ending)
 
 
 def _steps_of(terms: Terms) -> int:
-    """Steps of the whole run."""
-    course = known_course(terms)
-    return course.steps if course else 0
+    """Return the total number of steps in the run, or 0 if unknown."""
+    sample_schedule = known_schedule(terms)
+    return sample_schedule.steps if sample_schedule else 0
 
 
-def _unreachable(record: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
-    if event.lost:  # should it live after all, its agent replaces it
+def _unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
+    if event.lost:  # If the worker is alive after all, its agent replaces it.
         evidence = observe("unreachable", event.worker, event.observer, event.error)
-        return end_incarnation(record, worker.life, Ending("died", evidence, worker.node))
+        return end_incarnation(log_state, worker.key, Ending("died", evidence, worker.node))
     if not event.refused:
-        return update_worker(record, worker, unreachable=event.error or "no answer")
-    detail = f"nobody listens at {event.address} any more"
-    asked = record.stop is not None or record.is_leaving(worker.member("active"))
+        return update_worker(log_state, worker, unreachable=event.error or "no response")
+    detail = f"connection to {event.address} refused"
+    requested = log_state.stop is not None or log_state.is_leaving(worker.member("active"))
     evidence = observe("refused", event.worker, event.observer, detail)
-    return end_incarnation(record, worker.life, Ending("left" if asked else "died", evidence, worker.node))
+    return end_incarnation(log_state, worker.key, Ending("left" if requested else "died", evidence, worker.node))
 
 
-def _on_registered(record: LogState, event: WorkerRegistered, seq: int) -> LogState:
-    """A worker registers: anew, once more, or it is not welcome."""
-    life = (event.worker, event.incarnation)
-    known = record.workers.get(event.worker)
-    if record.spec is None or life in record.refusals:
-        return record
-    if known is not None and known.life == life and (known.pid, known.address) == (event.pid, event.address):
-        return _again(record, known, event, seq)
-    if life in record.endings:
-        return record
-    reason = _unwelcome(record, known, event)
+def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
+    """Handle a worker's request to join the job: accept it, reject it, or recognize it as a duplicate."""
+    process = (event.worker, event.incarnation)
+    known = log_state.workers.get(event.worker)
+    if log_state.spec is None or process in log_state.refusals:
+        return log_state
+    if known is not None and known.key == process and (known.pid, known.address) == (event.pid, event.address):
+        return _on_registered_again(log_state, known, event, seq)
+    if process in log_state.endings:
+        return log_state
+    reason = _rejection_reason(log_state, known, event)
     if reason:
-        return dataclasses.replace(record, refusals=put(record.refusals, life, reason))
-    if known is not None and known.life not in record.endings:
-        detail = f"incarnation {event.incarnation} registered under its id"
+        return dataclasses.replace(log_state, refusals=put(log_state.refusals, process, reason))
+    if known is not None and known.key not in log_state.endings:
+        detail = f"replaced by incarnation {event.incarnation}"
         evidence = observe("join", event.worker, event.worker, detail)
-        record = end_incarnation(record, known.life, Ending("died", evidence, known.node))
+        log_state = end_incarnation(log_state, known.key, Ending("died", evidence, known.node))
     if known is not None and (known.node, known.pid) == (event.node, event.pid):
-        record = _back(record, known)
-    record = _note_arithmetic(_retire_address(record, event), event)
+        log_state = _on_returned(log_state, known)
+    log_state = _record_inexact(_retire_address(log_state, event), event)
     worker = Worker(
         worker=event.worker,
         incarnation=event.incarnation,
@@ -586,54 +632,56 @@ def _on_registered(record: LogState, event: WorkerRegistered, seq: int) -> LogSt
         code=event.terms.code,
     )
     return dataclasses.replace(
-        record,
-        terms=record.terms or event.terms,
-        workers=put(record.workers, event.worker, worker),
-        drains=record.drains - {event.worker},
+        log_state,
+        terms=log_state.terms or event.terms,
+        workers=put(log_state.workers, event.worker, worker),
+        drains=log_state.drains - {event.worker},
     )
 
 
-def _unwelcome(record: LogState, known: Worker | None, event: WorkerRegistered) -> str:
-    """Why this registration must not be let in; empty if it may."""
-    if event.run != record.run:
-        return f"it belongs to run {event.run}, the job is in run {record.run}"
-    alive = known is not None and known.life not in record.endings
+def _rejection_reason(log_state: LogState, known: Worker | None, event: WorkerRegistered) -> str:
+    """Return the reason why a worker may not join the job, or an empty string if it may."""
+    if event.run != log_state.run:
+        return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
+    alive = known is not None and known.key not in log_state.endings
     if known is not None and alive and (event.incarnation <= known.incarnation or event.node != known.node):
         return (
-            f"the id {event.worker} is taken by pid {known.pid} on {known.node} at {known.address} "
+            f"worker ID {event.worker} is already in use by pid {known.pid} on {known.node} at {known.address} "
             f"(incarnation {known.incarnation})"
         )
-    if record.terms is None:
+    if log_state.terms is None:
         return ""
-    strict = record.spec is None or record.spec.numerics == "strict"
+    strict = log_state.spec is None or log_state.spec.numerics == "strict"
     return (
-        configuration_difference(record.terms, event.terms)
-        or (numerics_difference(record.terms, event.terms) if strict else "")
-        or (script_difference(record, event) if strict else "")
-        or dataset_difference(record, event)
+        configuration_difference(log_state.terms, event.terms)
+        or (numerics_difference(log_state.terms, event.terms) if strict else "")
+        or (script_difference(log_state, event) if strict else "")
+        or dataset_difference(log_state, event)
     )
 
 
-def _note_arithmetic(record: LogState, event: WorkerRegistered) -> LogState:
-    """One that is let in although it may compute other bits: the run is not exact with it."""
+def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
+    """Record that an accepted worker differs in numerics or data, so the run may not be bitwise reproducible."""
     difference = (
-        numerics_difference(record.terms, event.terms) if record.terms is not None else dataset_change(record, event)
+        numerics_difference(log_state.terms, event.terms)
+        if log_state.terms is not None
+        else dataset_change(log_state, event)
     )
     if not difference:
-        return record
-    return dataclasses.replace(record, inexact=put(record.inexact, (event.worker, event.incarnation), difference))
+        return log_state
+    return dataclasses.replace(log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference))
 
 
-def _again(record: LogState, known: Worker, event: WorkerRegistered, seq: int) -> LogState:
-    """The same process registers once more: back after an eviction, or its connection is new."""
-    ending = record.endings.get(known.life)
+def _on_registered_again(log_state: LogState, known: Worker, event: WorkerRegistered, seq: int) -> LogState:
+    """Handle a worker process that registers a second time, after an eviction or a reconnect to the broker."""
+    ending = log_state.endings.get(known.key)
     if ending is None:
-        return update_worker(record, known, client_id=event.client_id)
+        return update_worker(log_state, known, client_id=event.client_id)
     if ending.how != "evicted":
-        return record
-    endings = {life: e for life, e in record.endings.items() if life != known.life}
+        return log_state
+    endings = {process: e for process, e in log_state.endings.items() if process != known.key}
     return update_worker(
-        dataclasses.replace(_back(record, known), endings=endings),
+        dataclasses.replace(_on_returned(log_state, known), endings=endings),
         known,
         client_id=event.client_id,
         has_state_of=event.has_state_of,
@@ -644,36 +692,38 @@ def _again(record: LogState, known: Worker, event: WorkerRegistered, seq: int) -
     )
 
 
-def _back(record: LogState, known: Worker) -> LogState:
-    """The process of this life is there again: if it was evicted, its node has flapped."""
-    ending = record.endings.get(known.life)
+def _on_returned(log_state: LogState, known: Worker) -> LogState:
+    """Record that an evicted worker has rejoined. A node whose workers rejoin too often is quarantined."""
+    ending = log_state.endings.get(known.key)
     if ending is None or ending.how != "evicted":
-        return record
-    damper = quarantine.returned(record.dampers.get(known.node, Damper()), record.clock)
-    return dataclasses.replace(mark_node_found(record, known.node), dampers=put(record.dampers, known.node, damper))
+        return log_state
+    damper = quarantine.returned(log_state.dampers.get(known.node, Damper()), log_state.clock)
+    return dataclasses.replace(
+        mark_node_found(log_state, known.node), dampers=put(log_state.dampers, known.node, damper)
+    )
 
 
-def _retire_address(record: LogState, event: WorkerRegistered) -> LogState:
-    """Whoever had the address before is gone: two processes cannot listen there."""
-    for other in record.workers.values():
-        if other.address == event.address and other.worker != event.worker and other.life not in record.endings:
+def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
+    """Mark any other worker with the new worker's address as dead, since two processes cannot listen on one port."""
+    for other in log_state.workers.values():
+        if other.address == event.address and other.worker != event.worker and other.key not in log_state.endings:
             evidence = observe(
-                "join", other.worker, event.worker, f"its address {other.address} is now {event.worker}'s"
+                "join", other.worker, event.worker, f"address {other.address} was taken over by {event.worker}"
             )
-            record = end_incarnation(record, other.life, Ending("died", evidence, other.node))
-    return record
+            log_state = end_incarnation(log_state, other.key, Ending("died", evidence, other.node))
+    return log_state
 
 
-def _on_refused(record: LogState, event: WorkerRefused) -> LogState:
-    """A worker was told that it is not let in; or by the others of its ring, that it must not go on."""
-    life = (event.worker, event.incarnation)
-    record = dataclasses.replace(record, refused=record.refused | {life})
-    known = live_worker(record, *life)
-    if known is None or life in record.refusals:  # that was another claimant of its name
-        return record
-    evidence = observe("audit", event.worker, "the others", "it read other data or computed otherwise than the others")
+def _on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
+    """Record that a worker was rejected, either when it registered or later by the other workers."""
+    process = (event.worker, event.incarnation)
+    log_state = dataclasses.replace(log_state, refused=log_state.refused | {process})
+    known = live_worker(log_state, *process)
+    if known is None or process in log_state.refusals:  # The rejection was for a different process with this ID.
+        return log_state
+    evidence = observe("verification", event.worker, "peers", "data or results differ from the other workers'")
     return end_incarnation(
-        dataclasses.replace(record, refusals=put(record.refusals, life, event.reason)),
-        life,
+        dataclasses.replace(log_state, refusals=put(log_state.refusals, process, event.reason)),
+        process,
         Ending("died", evidence, known.node),
     )

@@ -1,8 +1,8 @@
-"""Applies heartbeats and disconnect notifications to `LocalObservations`, and answers questions about liveness.
+"""Applies heartbeats and disconnect notifications to `LocalObservations`, and evaluates liveness.
 
-Two ways of being deaf must never look like others being dead: the broker is away, or this process itself did not run
-for a while. Both look the same from here: nobody at all was heard (`is_deaf`). Silence is no evidence then, and with
-the first heartbeat that comes again all windows begin anew.
+If the broker is down or this process was suspended, no heartbeats arrive from any sender (`is_local_outage`). Such an
+outage must not look like the failure of all workers. Missed heartbeats are therefore not evidence during it, and all
+timeouts restart with the next heartbeat.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from reknit.events import (
     AgentJoined,
-    AnyPulse,
+    AnyHeartbeat,
     Event,
     NodeHeartbeat,
     RingBroken,
@@ -27,64 +27,75 @@ from . import tracing
 from .phi_accrual import EVIDENCE, LATE, Window
 from .state import LocalObservations, LogState, WorkerIncarnation, node_key, put
 
-EARS = 0.75  # seconds without any heartbeat of anybody after which the fault is ours: three intervals
+OUTAGE_AFTER = 0.75  # Seconds without any heartbeat (three intervals) after which the service assumes a local outage.
 CUT_OFF = 60.0
-"""Seconds without any heartbeat of anybody until they are taken for gone after all, if nothing else speaks for them."""
-NEW_MEMBER = Window(0.0, expected=1.0)  # A member that was never heard: its first heartbeat may take a second or two
-PIECE = 512 << 10  # bytes
-THIN = 50e6  # bytes a second; above it a short probe tells more of busy processors than of the line
+"""Seconds without any heartbeat after which disconnects and failed probes count as evidence again."""
+NEW_MEMBER = Window(0.0, expected=1.0)  # A new member's first heartbeat may take a second or two.
+CHUNK_BYTES = 512 << 10  # Typical size of an all-reduce chunk, in bytes.
+SLOW_LINK = 50e6  # Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
 
 
-def is_deaf(sight: LocalObservations, now: float) -> bool:
-    """True if nobody at all is heard: then silence says nothing about anybody."""
-    return now - sight.heard > EARS
+def is_local_outage(local: LocalObservations, now: float) -> bool:
+    """Return whether this service has stopped receiving heartbeats from all workers and agents.
 
-
-def is_cut_off(sight: LocalObservations, now: float) -> bool:
-    """True if nobody at all is heard, and not for so long yet that all of them may be gone.
-
-    A broker that is cut off together with us says of everybody that the connection ended, and nobody answers a dial:
-    two kinds of evidence that are one fault, ours.
+    This suggests a problem with the broker or the service itself, so the missed heartbeats do not count as failures.
     """
-    return is_deaf(sight, now) and now - sight.heard < CUT_OFF
+    return now - local.last_heartbeat > OUTAGE_AFTER
 
 
-def hear(record: LogState, sight: LocalObservations, heartbeats: Iterable[tuple[AnyPulse, float]]) -> LocalObservations:
-    """Apply heartbeats, each with its time of receipt.
+def is_cut_off(local: LocalObservations, now: float) -> bool:
+    """Return whether this service seems to have lost contact with all workers within the last `CUT_OFF` seconds.
+
+    If the broker and this service are partitioned from all workers, every worker appears both disconnected and
+    unreachable. These two kinds of evidence then have a single, local cause.
+    """
+    return is_local_outage(local, now) and now - local.last_heartbeat < CUT_OFF
+
+
+def apply_heartbeats(
+    log_state: LogState, local: LocalObservations, heartbeats: Iterable[tuple[AnyHeartbeat, float]]
+) -> LocalObservations:
+    """Update the failure detector's observations with a batch of (heartbeat, time of receipt) pairs.
 
     This copies mappings that grow with the job, so the caller passes heartbeats in batches.
     """
-    streams, pulses, working = dict(sight.streams), dict(sight.pulses), dict(sight.working)
-    rtt, reports, stalls = dict(sight.rtt), dict(sight.reports), dict(sight.stalls)
-    disconnected, noticed, heard = dict(sight.disconnected), sight.noticed, sight.heard
-    for pulse, now in heartbeats:
-        if now - heard > EARS:  # After a total outage, senders that are still reconnecting get a new timeout.
+    streams, latest, working = dict(local.streams), dict(local.heartbeats), dict(local.working)
+    rtt, reports, stalls = dict(local.rtt), dict(local.reports), dict(local.stalls)
+    disconnected, noticed, last_heartbeat = dict(local.disconnected), local.noticed, local.last_heartbeat
+    for heartbeat, now in heartbeats:
+        if (
+            now - last_heartbeat > OUTAGE_AFTER
+        ):  # After a total outage, senders that are still reconnecting get a new timeout.
             streams, disconnected = {key: window.anchored(now) for key, window in streams.items()}, {}
             noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
-        heard = now
-        if isinstance(pulse, NodeHeartbeat):
-            key = node_key(pulse.node)
-            if pulse.rtt:
-                rtt[pulse.node] = _distances(pulse)
-            if pulse.silent or pulse.sick:
-                reports[pulse.node] = (now, report_in(pulse))
+        last_heartbeat = now
+        if isinstance(heartbeat, NodeHeartbeat):
+            key = node_key(heartbeat.node)
+            if heartbeat.rtt:
+                rtt[heartbeat.node] = _distances(heartbeat)
+            if heartbeat.silent or heartbeat.isolated:
+                reports[heartbeat.node] = (now, report_in(heartbeat))
             else:
-                reports.pop(pulse.node, None)
-            stalls[pulse.node] = {(r.worker, r.incarnation): r.stall for r in pulse.ranks if r.stall is not None}
-        elif (known := record.workers.get(pulse.worker)) is not None and known.incarnation == pulse.incarnation:
-            key = pulse.worker
-            pulses[key] = pulse
-            _update_working(working, pulse, now)
+                reports.pop(heartbeat.node, None)
+            stalls[heartbeat.node] = {
+                (r.worker, r.incarnation): r.stall for r in heartbeat.ranks if r.stall is not None
+            }
+        elif (
+            known := log_state.workers.get(heartbeat.worker)
+        ) is not None and known.incarnation == heartbeat.incarnation:
+            key = heartbeat.worker
+            latest[key] = heartbeat
+            _update_working(working, heartbeat, now)
         else:
             continue  # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
         window = streams.get(key)
-        streams[key] = window.heard(now) if window else Window(now, spoke=now)
+        streams[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
         disconnected.pop(key, None)
     return dataclasses.replace(
-        sight,
-        heard=heard,
+        local,
+        last_heartbeat=last_heartbeat,
         streams=streams,
-        pulses=pulses,
+        heartbeats=latest,
         working=working,
         disconnected=disconnected,
         noticed=noticed,
@@ -94,62 +105,62 @@ def hear(record: LogState, sight: LocalObservations, heartbeats: Iterable[tuple[
     )
 
 
-def report_in(pulse: NodeHeartbeat) -> tuple[str, ...] | None:
-    """Return the nodes that the sender cannot reach, or None if the sender itself is isolated."""
-    return None if pulse.sick else pulse.silent
+def report_in(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
+    """Return the nodes that a heartbeat's sender cannot reach, or ``None`` if the sender itself is isolated."""
+    return None if heartbeat.isolated else heartbeat.silent
 
 
-def _update_working(working: dict[str, tuple[int, int, float]], pulse: WorkerHeartbeat, now: float) -> None:
+def _update_working(working: dict[str, tuple[int, int, float]], heartbeat: WorkerHeartbeat, now: float) -> None:
     """Record when the worker started to compute its current step."""
-    before = working.get(pulse.worker)
-    if pulse.phase not in ("compute", "user", "evaluate"):
-        working.pop(pulse.worker, None)
-    elif before is None or before[:2] != (pulse.incarnation, pulse.step):
-        working[pulse.worker] = (pulse.incarnation, pulse.step, now - pulse.in_phase)
+    before = working.get(heartbeat.worker)
+    if heartbeat.phase not in ("compute", "user", "evaluate"):
+        working.pop(heartbeat.worker, None)
+    elif before is None or before[:2] != (heartbeat.incarnation, heartbeat.step):
+        working[heartbeat.worker] = (heartbeat.incarnation, heartbeat.step, now - heartbeat.in_phase)
 
 
-def notice(record: LogState, sight: LocalObservations, event: Event, now: float) -> LocalObservations:
-    """Note when something of the log was heard; `record` has the event in it already."""
+def note_event(log_state: LogState, local: LocalObservations, event: Event, now: float) -> LocalObservations:
+    """Update the failure detector's timers when an event, such as a registration or a broken connection, arrives."""
     if isinstance(event, WorldChanged):
-        return _new_world(record, sight, event, now)
-    if isinstance(event, RingBroken) and event in record.breaks:
-        since = now if sight.breaks_since is None else sight.breaks_since
-        noticed = sight.noticed
+        return _new_world(log_state, local, event, now)
+    if isinstance(event, RingBroken) and event in log_state.breaks:
+        since = now if local.breaks_since is None else local.breaks_since
+        noticed = local.noticed
         if ("ring", event.peer) not in noticed:
             noticed = put(noticed, ("ring", event.peer), now)
-        sight = dataclasses.replace(sight, breaks_since=since, noticed=noticed)
+        local = dataclasses.replace(local, breaks_since=since, noticed=noticed)
     elif isinstance(event, WorkerStuck):
-        sight = dataclasses.replace(sight, noticed=put(sight.noticed, ("frozen", event.worker), now))
+        local = dataclasses.replace(local, noticed=put(local.noticed, ("frozen", event.worker), now))
     elif isinstance(event, WorkerUnreachable):
-        sight = dataclasses.replace(sight, noticed=put(sight.noticed, ("unreachable", event.worker), now))
-    elif isinstance(event, WorkerRegistered) and (event.worker, event.incarnation) not in record.lives:
-        # watched from now on, also if it is never heard
-        return dataclasses.replace(sight, streams=put(sight.streams, event.worker, NEW_MEMBER.anchored(now)))
-    elif isinstance(event, AgentJoined):  # a new agent; what was said of the one before does not count
+        local = dataclasses.replace(local, noticed=put(local.noticed, ("unreachable", event.worker), now))
+    elif isinstance(event, WorkerRegistered) and (event.worker, event.incarnation) not in log_state.member_keys:
+        # Monitor the worker from now on, even if it never sends a heartbeat.
+        return dataclasses.replace(local, streams=put(local.streams, event.worker, NEW_MEMBER.anchored(now)))
+    elif isinstance(event, AgentJoined):  # Discard observations about the node's previous agent.
         key = node_key(event.node)
-        gone = {k: at for k, at in sight.disconnected.items() if k != key}
-        sight = dataclasses.replace(sight, disconnected=gone, streams=put(sight.streams, key, NEW_MEMBER.anchored(now)))
-    return sight
+        gone = {k: at for k, at in local.disconnected.items() if k != key}
+        local = dataclasses.replace(local, disconnected=gone, streams=put(local.streams, key, NEW_MEMBER.anchored(now)))
+    return local
 
 
-def _new_world(record: LogState, sight: LocalObservations, event: WorldChanged, now: float) -> LocalObservations:
+def _new_world(log_state: LogState, local: LocalObservations, event: WorldChanged, now: float) -> LocalObservations:
     if event.mode == "restart":
-        return dataclasses.replace(tracing.begun(sight, event), world_at=now)
-    if record.world is not event:
-        return sight
-    streams = dict(sight.streams)
+        return dataclasses.replace(tracing.reset(local, event), world_at=now)
+    if log_state.world is not event:
+        return local
+    streams = dict(local.streams)
     for member in event.members:
-        pulse = sight.pulses.get(member.worker)
-        if member.worker not in streams or (pulse and pulse.incarnation != member.incarnation):
+        heartbeat = local.heartbeats.get(member.worker)
+        if member.worker not in streams or (heartbeat and heartbeat.incarnation != member.incarnation):
             streams[member.worker] = NEW_MEMBER.anchored(now)
-    names = {m.worker for m in event.members} | {w.worker for w in record.waiting}
+    names = {m.worker for m in event.members} | {w.worker for w in log_state.waiting}
     return dataclasses.replace(
-        tracing.begun(sight, event),
+        tracing.reset(local, event),
         streams={k: w for k, w in streams.items() if k.startswith("@") or k in names},
-        pulses={k: p for k, p in sight.pulses.items() if k in names},
-        working={k: w for k, w in sight.working.items() if k in names},
-        checks={k: c for k, c in sight.checks.items() if k in names},
-        noticed={k: at for k, at in sight.noticed.items() if k[0] != "ring" and k[1] in names},
+        heartbeats={k: p for k, p in local.heartbeats.items() if k in names},
+        working={k: w for k, w in local.working.items() if k in names},
+        checks={k: c for k, c in local.checks.items() if k in names},
+        noticed={k: at for k, at in local.noticed.items() if k[0] != "ring" and k[1] in names},
         world_at=now,
         breaks_since=None,
         joins_since=None,
@@ -159,71 +170,79 @@ def _new_world(record: LogState, sight: LocalObservations, event: WorldChanged, 
 
 
 def disconnected(
-    record: LogState, sight: LocalObservations, client_id: int, name: str, now: float
+    log_state: LogState, local: LocalObservations, client_id: int, name: str, now: float
 ) -> tuple[LocalObservations, tuple[WorkerIncarnation, ...]]:
-    """Fold a disconnect notice in; return the lives whose addresses must be dialled now.
+    """Record that a client disconnected from the broker, and return the new observations and the workers to probe.
 
-    A connection is known by the client id that its owner registered, or, after a reconnect, by its name.
+    A connection is matched by its registered client ID or, after a reconnect, by its name.
     """
-    gone = dict(sight.disconnected)
+    gone = dict(local.disconnected)
     to_check: list[WorkerIncarnation] = []
-    for worker in record.workers.values():
-        if worker.life in record.endings:
+    for worker in log_state.workers.values():
+        if worker.key in log_state.endings:
             continue
-        node = record.nodes.get(worker.node)
+        node = log_state.nodes.get(worker.node)
         if name == worker.worker or (worker.client_id and worker.client_id == client_id):
             gone[worker.worker] = now
-            to_check.append(worker.life)
+            to_check.append(worker.key)
         elif node is not None and (name == f"agent/{node.node}" or (node.client_id and node.client_id == client_id)):
             gone[node_key(node.node)] = now
-            to_check.append(worker.life)
-    return dataclasses.replace(sight, disconnected=gone), tuple(to_check)
+            to_check.append(worker.key)
+    return dataclasses.replace(local, disconnected=gone), tuple(to_check)
 
 
-def phi_of(sight: LocalObservations, key: str, now: float) -> float:
-    """Phi of a stream; 0 if it was never heard or nobody is."""
-    window = sight.streams.get(key)
-    return 0.0 if window is None or is_deaf(sight, now) else window.phi(now)
+def phi_of(local: LocalObservations, key: str, now: float) -> float:
+    """Return the phi accrual suspicion level of a worker or agent, which grows while its heartbeats are missing.
+
+    The result is 0 if the sender is unknown, or if this service is not receiving any heartbeats.
+    """
+    window = local.streams.get(key)
+    return 0.0 if window is None or is_local_outage(local, now) else window.phi(now)
 
 
-def is_silent(sight: LocalObservations, key: str, now: float) -> bool:
-    """True if the silence of this stream is evidence."""
-    return phi_of(sight, key, now) >= EVIDENCE
+def is_unresponsive(local: LocalObservations, key: str, now: float) -> bool:
+    """Return whether a worker or agent has missed enough heartbeats to be suspected of failure."""
+    return phi_of(local, key, now) >= EVIDENCE
 
 
-def told_of(sight: LocalObservations, node: str) -> tuple[str, ...] | None:
-    """Whom a node gets no answer from, as it said last; None: it is sick, and cannot tell."""
-    report = sight.reports.get(node)
+def latest_report(local: LocalObservations, node: str) -> tuple[str, ...] | None:
+    """Return the nodes that this node last reported as unreachable, or ``None`` if it is isolated itself."""
+    report = local.reports.get(node)
     return report[1] if report is not None else ()
 
 
-def is_late(sight: LocalObservations, key: str, now: float) -> bool:
-    """True if its heartbeats are late enough to bear out what others say of it."""
-    return phi_of(sight, key, now) >= LATE
+def is_late(local: LocalObservations, key: str, now: float) -> bool:
+    """Return whether a worker's or agent's heartbeats are late enough to confirm reports that it is unreachable."""
+    return phi_of(local, key, now) >= LATE
 
 
-def node_is_gone(sight: LocalObservations, node: str, now: float, *, at_least: float = 0.0) -> bool:
-    """True if the node's agent is disconnected or silent, for at least so many seconds."""
+def node_is_gone(local: LocalObservations, node: str, now: float, *, at_least: float = 0.0) -> bool:
+    """Return whether a node's agent has been disconnected or unresponsive for `at_least` seconds."""
     key = node_key(node)
-    since = sight.disconnected.get(key)
+    since = local.disconnected.get(key)
     if since is not None and now - since >= at_least:
         return True
-    return is_silent(sight, key, now) and sight.streams[key].silence(now) >= at_least
+    return is_unresponsive(local, key, now) and local.streams[key].silence(now) >= at_least
 
 
-def spoke_since(record: LogState, sight: LocalObservations, worker: str, at: float) -> bool:
-    """True if this life of the worker was heard after `at`."""
-    window, pulse, known = sight.streams.get(worker), sight.pulses.get(worker), record.workers.get(worker)
+def has_heartbeat_since(log_state: LogState, local: LocalObservations, worker: str, at: float) -> bool:
+    """Return whether the worker's current incarnation has sent a heartbeat after `at`."""
+    window, heartbeat, known = local.streams.get(worker), local.heartbeats.get(worker), log_state.workers.get(worker)
     return (
         window is not None
-        and pulse is not None
+        and heartbeat is not None
         and known is not None
-        and pulse.incarnation == known.incarnation
-        and window.spoke > at
+        and heartbeat.incarnation == known.incarnation
+        and window.last_received > at
     )
 
 
-def _distances(pulse: NodeHeartbeat) -> dict[str, float]:
-    """Node -> milliseconds: the round trip, and what a piece of a step takes where the line is thin."""
-    thin = {node: 1e3 * PIECE / rate for node, rate in pulse.bandwidth.items() if 0 < rate < THIN}
-    return {node: ms + thin.get(node, 0.0) for node, ms in pulse.rtt.items()} if thin else pulse.rtt
+def _distances(heartbeat: NodeHeartbeat) -> dict[str, float]:
+    """Estimate the latency in milliseconds from a heartbeat's sender to each other node.
+
+    The estimate is the round-trip time plus, on slow links, the time to transfer one all-reduce chunk.
+    """
+    transfer_ms = {node: 1e3 * CHUNK_BYTES / rate for node, rate in heartbeat.bandwidth.items() if 0 < rate < SLOW_LINK}
+    return (
+        {node: ms + transfer_ms.get(node, 0.0) for node, ms in heartbeat.rtt.items()} if transfer_ms else heartbeat.rtt
+    )

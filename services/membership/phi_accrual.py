@@ -1,11 +1,9 @@
 """The phi accrual failure detector, which rates how unlikely a delay of heartbeats is.
 
-phi = -log10(P(a heartbeat still comes)), for intervals that are normally distributed with the mean and deviation of
-the last ones (Hayashibara et al. 2004, with Akka's acceptable pause). phi 3: once in a thousand (slow); phi 8: once in
-a hundred million (evidence). All times are the listener's own monotonic receive times, never another host's clock, so
-a skewed or stepped clock elsewhere means nothing.
-
-A `Window` is one sender's recent intervals; it is immutable: `window = window.heard(now)`; `window.phi(now)`.
+phi = -log10(P(a heartbeat arrives later than now)), assuming normally distributed intervals with the mean and standard
+deviation of the recent ones (Hayashibara et al., 2004, with Akka's acceptable heartbeat pause). phi 3 corresponds to a
+probability of 1e-3, and phi 8 to 1e-8. All times come from the receiver's monotonic clock, so clock skew between hosts
+has no effect.
 """
 
 from __future__ import annotations
@@ -15,51 +13,57 @@ import math
 
 from reknit.events.heartbeats import INTERVAL
 
-LATE = 2.0  # once in a hundred by chance: enough where the node's neighbours say independently that it does not answer
+LATE = 2.0  # Threshold at which late heartbeats corroborate independent gossip reports.
 SLOW = 3.0
 EVIDENCE = 8.0
-SIZE = 32  # intervals remembered, 8 s at 4 Hz
-ENOUGH = 4  # intervals until its own say more than what was expected of it
-PAUSE = 0.25  # one lost heartbeat is no news, seconds
-LEAST_DEVIATION = 0.15  # seconds; a busy two-core machine delays a thread by as much in good health
-MOST = 300.0  # the normal tail is 0 in floating point beyond about this
+SIZE = 32  # Number of intervals in a window: 8 s at 4 Hz.
+MIN_SAMPLES = 4  # Number of intervals after which the measured statistics replace the initial estimate.
+PAUSE = 0.25  # Acceptable pause in seconds, which tolerates one lost heartbeat.
+MIN_DEVIATION = 0.15  # Seconds. A busy but healthy two-core machine can delay a thread by this much.
+MAX_PHI = 300.0  # Upper bound of phi. The normal tail underflows to 0 at about this value.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Window:
-    """Receive times of one sender."""
+    """The recent heartbeat intervals of one sender. Immutable; times are local monotonic seconds."""
 
-    last: float  # since when it is silent, seconds, own monotonic clock: its last heartbeat, or a later anchoring
-    intervals: tuple[float, ...] = ()  # the newest `SIZE` intervals, seconds
-    expected: float = INTERVAL  # mean interval: assumed until there are some of its own
-    spoke: float = -math.inf  # when it was really heard last; minus infinity if never
+    last: float  # Start of the current timeout: the latest heartbeat, or a later call of `anchored`.
+    intervals: tuple[float, ...] = ()  # The latest `SIZE` intervals.
+    expected: float = INTERVAL  # Mean interval; an estimate until enough intervals have been measured.
+    last_received: float = -math.inf  # Time of the latest actual heartbeat.
 
-    def heard(self, now: float) -> Window:
-        """Return the window with one more heartbeat; one long gap must not make it deaf for the next one."""
-        most = 4 * (self.expected if len(self.intervals) < ENOUGH else INTERVAL)
-        intervals = (*self.intervals, min(max(0.0, now - self.last), most))[-SIZE:]
-        known = len(intervals) >= ENOUGH
+    def with_heartbeat(self, now: float) -> Window:
+        """Return a copy of the sliding window of heartbeat intervals that includes a heartbeat received at `now`.
+
+        Long gaps are capped so that they do not mask the next failure.
+        """
+        cap = 4 * (self.expected if len(self.intervals) < MIN_SAMPLES else INTERVAL)
+        intervals = (*self.intervals, min(max(0.0, now - self.last), cap))[-SIZE:]
+        known = len(intervals) >= MIN_SAMPLES
         return Window(now, intervals, sum(intervals) / len(intervals) if known else self.expected, now)
 
     def anchored(self, now: float) -> Window:
-        """Return the window as if heard now, without learning the gap (the listener was away, not the sender)."""
+        """Return a copy of the heartbeat history whose timeout restarts at `now`, without recording an interval.
+
+        This is used after an outage of the receiver, for which the sender is not at fault.
+        """
         return dataclasses.replace(self, last=now)
 
     def silence(self, now: float) -> float:
-        """Seconds since it was heard last."""
+        """Return the seconds since the latest heartbeat, or since the timeout was restarted if that is later."""
         return max(0.0, now - self.last)
 
     def phi(self, now: float) -> float:
-        """How surprising the present silence is: 0 (not at all) to `MOST`."""
+        """Return how strongly the time since the last heartbeat suggests a failure, from 0 to `MAX_PHI`."""
         if self.silence(now) <= PAUSE + self.expected:
-            return 0.0  # no surprise whatever the window says; keeps a thousand streams cheap
-        if len(self.intervals) >= ENOUGH:
+            return 0.0  # This fast path keeps the check cheap with thousands of senders.
+        if len(self.intervals) >= MIN_SAMPLES:
             count = len(self.intervals)
             mean = self.expected
             variance = sum((x - mean) ** 2 for x in self.intervals) / count
         else:
             mean, variance = self.expected, (self.expected / 2) ** 2
-        deviation = max(math.sqrt(variance), LEAST_DEVIATION)
+        deviation = max(math.sqrt(variance), MIN_DEVIATION)
         z = (self.silence(now) - mean - PAUSE) / deviation
         tail = 0.5 * math.erfc(z / math.sqrt(2.0))
-        return min(MOST, -math.log10(tail)) if tail > 0.0 else MOST
+        return min(MAX_PHI, -math.log10(tail)) if tail > 0.0 else MAX_PHI

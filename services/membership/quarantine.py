@@ -1,21 +1,16 @@
 """Quarantines nodes that flap or whose workers fail repeatedly.
 
-    damper = came(damper, at)               the node is there again
-    damper = failed(damper, at, text)       a worker of it failed
-    door(dampers, at)                       who is kept out at this moment, until when, and why
+Each rejoin costs a membership change and a state transfer, and each failure interrupts a step. New workers of an
+unreliable node are therefore not admitted for a period that grows exponentially. Current members are never evicted. All
+times are broker timestamps from the event log (seconds since the epoch), so all service instances agree.
 
-Every coming costs a world change and a transfer of state, every failure the step in flight. A node that costs too much
-is kept out, for longer each time it does it again; nobody who is in is put out. All of it is folded from the log with
-the log's own times (seconds since the epoch by the broker's clock), so every service comes to the same, also one that
-was started just now.
+*Flapping.* A node may rejoin three times without penalty. Each further rejoin causes a backoff of 5 s, 10 s, 20 s and
+so on, up to one minute. Each minute without a rejoin forgives one flap, as in route flap damping (RFC 2439).
 
-*Flaps.* A node may come back three times; from then on each coming holds it down, for 5 s, 10 s, 20 s and so on, one
-minute at most. A minute in which it does not come back takes one flap off (the idea of RFC 2439, route flap damping).
-
-*Failures.* A node of which three workers failed within ten minutes is in quarantine: for a minute, then two, four and
-so on, an hour at most; an hour of peace takes one off. That holds only while no other node does half as badly (then it
-is the script's fault, and `outcome` looks at that), and what was done to a worker from outside does not count. The only
-node of a job is never in quarantine: there is no other to tell the node's fault from the script's, and none to go on.
+*Failures.* Three worker failures within ten minutes quarantine a node for 1, 2, 4 minutes and so on, up to one hour.
+Each hour after a quarantine forgives one level. Processes that were terminated externally do not count. If another node
+has more than half as many failures, the script is the likely cause, and `run_outcome` handles that. The only node of a
+job is never quarantined for failures.
 """
 
 from __future__ import annotations
@@ -29,71 +24,71 @@ from reknit.events import WorkerExited
 
 Kind: TypeAlias = Literal["flapping", "failing"]
 
-FREE_FLAPS = 3  # comings again that cost nothing: a rolling restart is no fault
-HOLD = 5.0  # seconds of the first hold-down, doubled each time
-LONGEST_HOLD = 60.0
-QUIET = 60.0  # seconds without coming back that take one flap off
-SAME_FLAP = 2.0  # seconds within which workers of one node that come back after an eviction are one flap
+FREE_FLAPS = 3  # Number of rejoins without penalty, which allows for rolling restarts.
+BACKOFF = 5.0  # First backoff in seconds; doubles with each flap.
+MAX_BACKOFF = 60.0
+FLAP_DECAY = 60.0  # Seconds without a rejoin after which one flap is forgiven.
+SAME_FLAP = 2.0  # Evicted workers of one node that rejoin within this many seconds count as one flap.
 
-FAILURES = 3  # failures of a node's workers that put it in quarantine
-WINDOW = 600.0  # seconds in which they count
-OTHERS_SHARE = 0.5  # if another node has more than this share of its failures, the fault is not the node's
-QUARANTINE = 60.0  # seconds of the first quarantine, doubled each time
-LONGEST_QUARANTINE = 3600.0
-PEACE = 3600.0  # seconds after the end of a quarantine that take one off
+FAILURES = 3  # Number of worker failures that quarantine a node.
+WINDOW = 600.0  # Seconds for which a failure counts.
+OTHERS_SHARE = 0.5  # A node is not quarantined if another node has more than this fraction of its failures.
+QUARANTINE = 60.0  # First quarantine in seconds; doubles each time.
+MAX_QUARANTINE = 3600.0
+QUARANTINE_DECAY = 3600.0  # Seconds after a quarantine after which one level is forgiven.
 
-SLACK = 5.0  # seconds by which the broker's clock, as services know it, may be behind what it stored
+SLACK = 5.0  # Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Damper:
-    """What one node has cost so far."""
+    """A node's history of rejoins and worker failures, which determines whether the node is quarantined."""
 
-    comings: int = 0  # how often it came back in this run
-    flaps: int = 0  # those that still count
-    flapped_at: float = 0.0  # when it came back last
-    held_until: float = 0.0  # end of its hold-down
-    failures: tuple[tuple[float, str], ...] = ()  # (when, what) of its workers' failures that still may count
-    failed: int = 0  # how many there were in all
-    quarantines: int = 0  # those that still count
-    quarantined_until: float = 0.0  # end of the newest one
-    why: str = ""  # what it is or was in quarantine for
+    rejoins: int = 0  # Total number of rejoins in this run.
+    flaps: int = 0  # Number of rejoins that have not been forgiven.
+    flapped_at: float = 0.0  # Time of the latest rejoin.
+    backoff_until: float = 0.0  # End of the backoff for flapping.
+    failures: tuple[tuple[float, str], ...] = ()  # Time and description of recent worker failures.
+    failed: int = 0  # Total number of worker failures.
+    quarantines: int = 0  # Number of quarantines that have not been forgiven.
+    quarantined_until: float = 0.0  # End of the latest quarantine.
+    why: str = ""  # Reason for the latest quarantine.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Quarantine:
-    """One node is kept out."""
+    """A period during which a node's new workers are not admitted."""
 
-    kind: Kind  # what for
-    until: float  # end of it, in the log's time
-    seconds: float  # how long it was to last when it began
-    count: int  # comings, or failures
-    reason: str  # in words
+    kind: Kind
+    until: float  # End of the period, on the broker's clock.
+    seconds: float  # Total duration of the period.
+    count: int  # Number of rejoins or failures.
+    reason: str  # Human-readable explanation.
 
 
-def came(damper: Damper, at: float) -> Damper:
-    """The node is there again: its agent is new, or its workers are back after an eviction."""
-    flaps = max(0, damper.flaps - int((at - damper.flapped_at) // QUIET)) + 1
-    hold = hold_of(flaps)
+def rejoined(damper: Damper, at: float) -> Damper:
+    """Record that a node rejoined, either with a new agent or with previously evicted workers."""
+    flaps = max(0, damper.flaps - int((at - damper.flapped_at) // FLAP_DECAY)) + 1
+    hold = backoff_seconds(flaps)
     return dataclasses.replace(
         damper,
-        comings=damper.comings + 1,
+        rejoins=damper.rejoins + 1,
         flaps=flaps,
         flapped_at=at,
-        held_until=max(damper.held_until, at + hold) if hold else damper.held_until,
+        backoff_until=max(damper.backoff_until, at + hold) if hold else damper.backoff_until,
     )
 
 
 def returned(damper: Damper, at: float) -> Damper:
-    """One of its workers is back after an eviction; those that come together are one flap."""
-    return damper if damper.comings and at - damper.flapped_at < SAME_FLAP else came(damper, at)
+    """Record that an evicted worker rejoined. Workers of one node that rejoin together are counted once."""
+    return damper if damper.rejoins and at - damper.flapped_at < SAME_FLAP else rejoined(damper, at)
 
 
-def hold_of(flaps: int) -> float:
-    """Seconds of hold-down after so many flaps."""
+def backoff_seconds(flaps: int) -> float:
+    """Return the seconds that a node must wait before it is admitted again, given its number of recent rejoins."""
     if flaps <= FREE_FLAPS:
         return 0.0
-    return min(LONGEST_HOLD, HOLD * 2.0 ** min(flaps - FREE_FLAPS - 1, 32))
+    return min(MAX_BACKOFF, BACKOFF * 2.0 ** min(flaps - FREE_FLAPS - 1, 32))
 
 
 def is_external(event: WorkerExited) -> bool:
@@ -104,25 +99,26 @@ def is_external(event: WorkerExited) -> bool:
 def failed(
     dampers: Mapping[str, Damper], node: str, at: float, text: str, *, alone: bool = False
 ) -> Mapping[str, Damper]:
-    """A worker of the node failed; returns all dampers, since it is measured by what the other nodes do."""
+    """Record a worker failure on a node, and return the updated failure histories of all nodes.
+
+    The node is quarantined if its workers fail much more often than those of other nodes.
+    """
     if not node:
         return dampers
     damper = dampers.get(node, Damper())
-    if at < damper.quarantined_until:  # at the door already: it had no chance to do better
+    if at < damper.quarantined_until:  # Failures during a quarantine do not extend it.
         return {**dampers, node: dataclasses.replace(damper, failed=damper.failed + 1)}
-    kept = tuple(f for f in damper.failures if at - f[0] < WINDOW)
-    damper = dataclasses.replace(damper, failures=(*kept, (at, text)), failed=damper.failed + 1)
+    recent = tuple(f for f in damper.failures if at - f[0] < WINDOW)
+    damper = dataclasses.replace(damper, failures=(*recent, (at, text)), failed=damper.failed + 1)
     others = max((_recent(d, at) for name, d in dampers.items() if name != node), default=0)
     if not alone and len(damper.failures) >= FAILURES and others <= OTHERS_SHARE * len(damper.failures):
         span = _span(at - damper.failures[0][0])
-        damper = _quarantined(
-            damper, at, f"{len(damper.failures)} of its workers failed within {span}, the last: {text}"
-        )
+        damper = _quarantined(damper, at, f"{len(damper.failures)} workers failed within {span} (last error: {text})")
     return {**dampers, node: damper}
 
 
 def quarantine(dampers: Mapping[str, Damper], node: str, at: float, reason: str) -> Mapping[str, Damper]:
-    """Quarantine a node regardless of its number of failures, and return all dampers."""
+    """Quarantine a node regardless of its failure count, and return the updated failure histories of all nodes."""
     damper = dampers.get(node, Damper())
     return {**dampers, node: _quarantined(dataclasses.replace(damper, failed=damper.failed + 1), at, reason)}
 
@@ -133,43 +129,42 @@ def _recent(damper: Damper, at: float) -> int:
 
 def _quarantined(damper: Damper, at: float, reason: str) -> Damper:
     served = max(0.0, at - damper.quarantined_until) if damper.quarantines else 0.0
-    number = max(0, damper.quarantines - int(served // PEACE)) + 1
-    seconds = quarantine_of(number)
+    number = max(0, damper.quarantines - int(served // QUARANTINE_DECAY)) + 1
+    seconds = quarantine_seconds(number)
     return dataclasses.replace(
         damper,
-        failures=(),  # counted; it begins anew afterwards
+        failures=(),  # Counting restarts after the quarantine.
         quarantines=number,
         quarantined_until=at + seconds,
         why=reason,
     )
 
 
-def quarantine_of(number: int) -> float:
-    """Seconds of the quarantine of that number."""
-    return min(LONGEST_QUARANTINE, QUARANTINE * 2.0 ** min(number - 1, 32)) if number else 0.0
+def quarantine_seconds(number: int) -> float:
+    """Return the duration in seconds of a node's n-th quarantine."""
+    return min(MAX_QUARANTINE, QUARANTINE * 2.0 ** min(number - 1, 32)) if number else 0.0
 
 
-def kept(damper: Damper, at: float) -> Quarantine | None:
-    """Return why the node is kept out at a moment of the log's time, None if it is not; the longer of the two.
+def active_quarantine(damper: Damper, at: float) -> Quarantine | None:
+    """Return a node's active backoff or quarantine at broker time `at`, whichever ends later, or ``None``.
 
-    At a moment before it began it is not kept out: somebody has set the broker's clock back, and nobody shall wait for
-    it to catch up.
+    A period that starts in the future is ignored, because it means that the broker's clock was set back.
     """
     found = []
-    if damper.flapped_at - SLACK <= at < damper.held_until:
-        seconds = damper.held_until - damper.flapped_at
-        reason = f"it came back {damper.comings} times, the last time too soon: held down for {seconds:g} s"
-        found.append(Quarantine("flapping", damper.held_until, seconds, damper.comings, reason))
-    seconds = quarantine_of(damper.quarantines)
+    if damper.flapped_at - SLACK <= at < damper.backoff_until:
+        seconds = damper.backoff_until - damper.flapped_at
+        reason = f"rejoined {damper.rejoins} times; backing off for {seconds:g} s"
+        found.append(Quarantine("flapping", damper.backoff_until, seconds, damper.rejoins, reason))
+    seconds = quarantine_seconds(damper.quarantines)
     if damper.quarantined_until - seconds - SLACK <= at < damper.quarantined_until:
-        reason = f"in quarantine for {seconds:g} s: {damper.why}"
+        reason = f"quarantined for {seconds:g} s: {damper.why}"
         found.append(Quarantine("failing", damper.quarantined_until, seconds, damper.failed, reason))
     return max(found, key=lambda k: k.until, default=None)
 
 
-def door(dampers: Mapping[str, Damper], at: float) -> dict[str, Quarantine]:
-    """Nodes that are kept out at a moment of the log's time, each with the reason."""
-    found = ((node, kept(damper, at)) for node, damper in dampers.items())
+def active_quarantines(dampers: Mapping[str, Damper], at: float) -> dict[str, Quarantine]:
+    """Return the nodes that are in backoff or quarantine at broker time `at`."""
+    found = ((node, active_quarantine(damper, at)) for node, damper in dampers.items())
     return {node: why for node, why in found if why is not None}
 
 

@@ -1,9 +1,8 @@
-"""Carries out the remedies that the monitor's alerts propose, if the run can continue safely.
+"""Applies the remediations that the monitor's alerts propose, if the run can continue safely.
 
-The monitor says in an alert what would help. Where the job was begun with `--foresee act`, or to be scaled with
-`--autoscale act,…`, that is done as soon as it can be: one thing at a time, in a ring that is whole, and never so that
-fewer nodes than the minimum are left. An alert that is over is forgotten. All of it is read from the log; should two
-services decide at once, the broker stores one decision.
+This requires `--predict-failures act` or `--autoscale act,...`. Remediations are applied one at a time, only while the
+ring is stable, and never leave fewer than the minimum number of nodes. Resolved alerts are dropped. If two service
+instances decide simultaneously, compare-and-set ensures that only one decision is stored.
 """
 
 from __future__ import annotations
@@ -11,90 +10,105 @@ from __future__ import annotations
 import dataclasses
 
 from reknit.config.scaling_goal import parse
-from reknit.events import Alert, DrainAsked, JobScaled
+from reknit.events import Alert, DrainRequested, JobScaled
 
 from .admission import nodes_of
 from .state import LogState, put
 
-REST = 5.0  # seconds between one thing that was done and the next
-PATIENCE = 300.0  # seconds that a worker's successor may take to come; then the next thing may be done
+COOLDOWN = 5.0  # Minimum seconds between two remediations.
+REPLACEMENT_TIMEOUT = 300.0  # Seconds to wait for a replacement worker before the next remediation may start.
 
 
-def note(record: LogState, alert: Alert) -> LogState:
-    """Take in that something is foreseen, or over."""
-    known = {incident: a for incident, a in record.foreseen.items() if incident != alert.incident}
+def note(log_state: LogState, alert: Alert) -> LogState:
+    """Track the corrective action that an alert proposes, such as draining a node, until the alert is resolved."""
+    known = {incident: a for incident, a in log_state.pending_remediations.items() if incident != alert.incident}
     if alert.state == "raised" and alert.remedy:
         known[alert.incident] = alert
-    return record if known == record.foreseen else dataclasses.replace(record, foreseen=known)
+    return (
+        log_state
+        if known == log_state.pending_remediations
+        else dataclasses.replace(log_state, pending_remediations=known)
+    )
 
 
-def done(record: LogState, event: DrainAsked | JobScaled) -> LogState:
-    """Take in that something was done about it."""
+def done(log_state: LogState, event: DrainRequested | JobScaled) -> LogState:
+    """Record that the corrective action proposed by an alert, such as a drain or a resize, has been requested."""
     if not event.alert:
-        return record
-    known = {incident: a for incident, a in record.foreseen.items() if incident != event.alert}
-    return dataclasses.replace(record, foreseen=known, helped_at=record.clock)
+        return log_state
+    known = {incident: a for incident, a in log_state.pending_remediations.items() if incident != event.alert}
+    return dataclasses.replace(log_state, pending_remediations=known, remediated_at=log_state.clock)
 
 
-def replaced(record: LogState, worker: str) -> LogState:
-    """Take in that another one shall take a worker's place."""
-    known = record.workers.get(worker)
-    if known is None or known.life in record.endings:
-        return record
-    return dataclasses.replace(record, replacing=put(record.replacing, worker, known.incarnation))
+def replaced(log_state: LogState, worker: str) -> LogState:
+    """Record that a worker is being replaced."""
+    known = log_state.workers.get(worker)
+    if known is None or known.key in log_state.endings:
+        return log_state
+    return dataclasses.replace(log_state, replacing=put(log_state.replacing, worker, known.incarnation))
 
 
-def due(record: LogState, now: float) -> DrainAsked | JobScaled | None:
-    """Return what is to be done now about what is foreseen; `now` by the broker's clock."""
-    if record.spec is None or record.mode != "ring" or not record.foreseen:
+def due(log_state: LogState, now: float) -> DrainRequested | JobScaled | None:
+    """Return the drain, replacement or scaling request that an active alert calls for now, if any.
+
+    `now` is on the broker's clock.
+    """
+    if log_state.spec is None or log_state.mode != "ring" or not log_state.pending_remediations:
         return None
-    under_way = any(life not in record.endings for life in record.replacing.items())
-    if not _is_calm(record) or now - record.helped_at < (PATIENCE if under_way else REST):
+    in_progress = any(process not in log_state.endings for process in log_state.replacing.items())
+    if not _is_stable(log_state) or now - log_state.remediated_at < (REPLACEMENT_TIMEOUT if in_progress else COOLDOWN):
         return None
-    found = (_done_by(record, alert) for alert in record.foreseen.values())
+    found = (_remediation_event(log_state, alert) for alert in log_state.pending_remediations.values())
     return next((event for event in found if event is not None), None)
 
 
-def _done_by(record: LogState, alert: Alert) -> DrainAsked | JobScaled | None:
-    """Return what the alert's remedy comes to, None if it cannot be done now, or shall not."""
-    assert record.spec is not None
+def _remediation_event(log_state: LogState, alert: Alert) -> DrainRequested | JobScaled | None:
+    """Return the drain or scaling request that an alert proposes, or ``None`` if that action is disabled or unsafe."""
+    assert log_state.spec is not None
     target, reason, incident = alert.target, alert.reason, alert.incident
-    acts, goal = record.spec.foresee == "act", parse(record.spec.autoscale)
-    if alert.remedy == "scale" and goal is not None and goal.act and _may_have(record, target):
+    acts, goal = log_state.spec.predict_failures == "act", parse(log_state.spec.autoscale)
+    if alert.remedy == "scale" and goal is not None and goal.act and _can_scale_to(log_state, target):
         return JobScaled(workers=int(target), reason=reason, alert=incident)
-    if alert.remedy == "replace" and acts and _is_member(record, target) and not _on_their_way(record, ""):
-        return DrainAsked(target=target, reason=reason, replace=True, alert=incident)
-    if alert.remedy == "drain" and acts and _can_go(record, target):
-        return DrainAsked(target=target, reason=reason, alert=incident)
+    if alert.remedy == "replace" and acts and _is_member(log_state, target) and not _has_joining_workers(log_state, ""):
+        return DrainRequested(target=target, reason=reason, replace=True, alert=incident)
+    if alert.remedy == "drain" and acts and _can_drain(log_state, target):
+        return DrainRequested(target=target, reason=reason, alert=incident)
     return None
 
 
-def _may_have(record: LogState, workers: str) -> bool:
-    """True if the job can have so many workers, and none is on its way."""
-    slots, least = record.terms.slots if record.terms else 0, record.spec.min_nodes if record.spec else 1
-    return workers.isdecimal() and least <= int(workers) <= slots and not _on_their_way(record, "")
+def _can_scale_to(log_state: LogState, workers: str) -> bool:
+    """Return whether the job can be scaled to this number of workers, and no worker is currently joining."""
+    slots, minimum = log_state.terms.slots if log_state.terms else 0, log_state.spec.min_nodes if log_state.spec else 1
+    return workers.isdecimal() and minimum <= int(workers) <= slots and not _has_joining_workers(log_state, "")
 
 
-def _is_calm(record: LogState) -> bool:
-    """True if a ring is at work and all its members stay."""
-    world = record.world
-    if world is None or world.status != "running" or record.stop is not None or record.completed() or record.breaks:
+def _is_stable(log_state: LogState) -> bool:
+    """Return whether the ring is running and no member has failed or is leaving."""
+    world = log_state.world
+    if (
+        world is None
+        or world.status != "running"
+        or log_state.stop is not None
+        or log_state.completed()
+        or log_state.breaks
+    ):
         return False
-    return not any(record.ending(m) is not None or record.is_leaving(m) for m in record.members)
+    return not any(log_state.ending(m) is not None or log_state.is_leaving(m) for m in log_state.members)
 
 
-def _is_member(record: LogState, worker: str) -> bool:
-    return any(m.worker == worker for m in record.members)
+def _is_member(log_state: LogState, worker: str) -> bool:
+    return any(m.worker == worker for m in log_state.members)
 
 
-def _can_go(record: LogState, node: str) -> bool:
-    """True if the node is there, and enough others are without it and without anybody who is yet to come."""
-    known = record.nodes.get(node)
-    if known is None or known.left or known.draining or record.spec is None or _on_their_way(record, node):
+def _can_drain(log_state: LogState, node: str) -> bool:
+    """Return whether a node can be drained without losing the quorum, and no other node has joining workers."""
+    known = log_state.nodes.get(node)
+    if known is None or known.left or known.draining or log_state.spec is None or _has_joining_workers(log_state, node):
         return False
-    return len(nodes_of(record.members) - {node}) >= record.spec.min_nodes
+    return len(nodes_of(log_state.members) - {node}) >= log_state.spec.min_nodes
 
 
-def _on_their_way(record: LogState, but: str) -> bool:
-    """True if workers of other nodes than this one are not in the world yet."""
-    return any(node != but and life not in record.lives for life, node in record.living.items())
+def _has_joining_workers(log_state: LogState, except_node: str) -> bool:
+    """Return whether any node other than `except_node` has workers that are still waiting to join the job."""
+    return any(
+        node != except_node and process not in log_state.member_keys for process, node in log_state.living.items()
+    )

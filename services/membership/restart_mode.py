@@ -38,18 +38,18 @@ from reknit.runtime.formatting import counted
 from reknit.status.exit_status import in_words
 
 from . import quarantine
-from .admission import kept_out
+from .admission import quarantined_nodes
 from .failure_detector import observe, reach
 from .observations import is_cut_off, node_is_gone
-from .state import Attempt, Attempts, LocalObservations, LogState, View, put
+from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
 from .topology import natural
 
 NODE_TIMEOUT = 10.0
 """Seconds without heartbeats after which a node is lost, although the other ranks have not failed."""
 NODE_TIMEOUT_WHILE_STOPPING = 2.0
-"""The same while the ranks are being stopped. A wrong verdict then costs no additional restart."""
+"""Replaces `NODE_TIMEOUT` while all ranks are being stopped anyway, when a false alarm causes no extra restart."""
 RETURN_TIMEOUT = 30.0
-"""Seconds for which a restart waits for a live node of the previous attempt to fork its new processes."""
+"""Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new processes."""
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 
 Proposal = WorldChanged | WorkerFailed | JobFinished
@@ -58,40 +58,40 @@ Proposal = WorldChanged | WorkerFailed | JobFinished
 # ----------------------------------------------------------------------------------------------------- the event log
 
 
-def apply(record: LogState, event: Event) -> LogState:
-    """Return the record after one event. Events that do not concern restart mode return the same object."""
-    if not record.open:
-        return record
-    if isinstance(event, ModeSelected) and event.run == record.run:
-        return _mode_selected(record, event)
-    if record.mode == "ring":
-        return record
+def apply(log_state: LogState, event: Event) -> LogState:
+    """Update the restart-mode state of a job with one event. Return the same object if the event has no effect."""
+    if not log_state.open:
+        return log_state
+    if isinstance(event, ModeSelected) and event.run == log_state.run:
+        return _mode_selected(log_state, event)
+    if log_state.mode == "ring":
+        return log_state
     if isinstance(event, WorkerFailed) and event.rank >= 0:
-        return _failure_published(record, event)
-    attempts = _apply_to_attempts(record, event)
-    return record if attempts is record.attempts else dataclasses.replace(record, attempts=attempts)
+        return _failure_published(log_state, event)
+    attempts = _apply_to_attempts(log_state, event)
+    return log_state if attempts is log_state.attempts else dataclasses.replace(log_state, attempts=attempts)
 
 
-def _mode_selected(record: LogState, event: ModeSelected) -> LogState:
-    selections = record.attempts.selections
+def _mode_selected(log_state: LogState, event: ModeSelected) -> LogState:
+    selections = log_state.attempts.selections
     if any(earlier.mode == event.mode for earlier in selections):
-        return record
-    attempts = dataclasses.replace(record.attempts, selections=(*selections, event))
-    mode = event.mode if record.mode == "undecided" else record.mode
-    return dataclasses.replace(record, mode=mode, attempts=attempts)
+        return log_state
+    attempts = dataclasses.replace(log_state.attempts, selections=(*selections, event))
+    mode = event.mode if log_state.mode == "undecided" else log_state.mode
+    return dataclasses.replace(log_state, mode=mode, attempts=attempts)
 
 
-def _apply_to_attempts(record: LogState, event: Event) -> Attempts:
-    attempts = record.attempts
+def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
+    attempts = log_state.attempts
     match event:
-        case NodeReady(run=record.run):
+        case NodeReady(run=log_state.run):
             attempts = _node_gone(attempts, event.node, "its agent restarted the ranks")
             return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
-        case AgentJoined(run=record.run, again=0):
+        case AgentJoined(run=log_state.run, again=0):
             return _node_gone(attempts, event.node, "its agent was restarted")
-        case AgentLeft() if record.has_left(event.node):
+        case AgentLeft() if log_state.has_left(event.node):
             return _node_gone(attempts, event.node, event.reason or "its agent exited")
-        case WorldChanged(run=record.run, mode="restart", generation=record.generation):
+        case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
             return _started(attempts, event) if event.status == "running" else _stopping(attempts, event)
         case WorkerLeaving() | WorkerExited():
@@ -100,7 +100,7 @@ def _apply_to_attempts(record: LogState, event: Event) -> Attempts:
 
 
 def _node_gone(attempts: Attempts, node: str, reason: str) -> Attempts:
-    """Record that none of the processes that the node had reported is left."""
+    """Record that all worker processes of a node have terminated, for example because its agent exited."""
     attempt = attempts.latest
     if attempt is not None and any(member.node == node for member in attempt.running):
         attempt = dataclasses.replace(attempt, lost=put(attempt.lost, node, reason))
@@ -111,7 +111,7 @@ def _node_gone(attempts: Attempts, node: str, reason: str) -> Attempts:
 def _started(attempts: Attempts, world: WorldChanged) -> Attempts:
     members = set(world.members)
     used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
-    # If a node's processes changed while this world was being published, its agent does not start them.
+    # If a node's processes changed while this event was being published, its agent does not start them.
     outdated = {m.node: "its processes changed during the start" for m in members if m.node not in used}
     attempt = Attempt(world.generation, world.members, lost=outdated, planned=next(iter(outdated.values()), ""))
     ready = {node: report for node, report in attempts.ready.items() if node not in used}
@@ -143,29 +143,29 @@ def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
 
-def _failure_published(record: LogState, failure: WorkerFailed) -> LogState:
-    """Count a failed attempt, and decide whether it ends the run or quarantines a node."""
-    attempts, attempt, spec = record.attempts, record.attempts.latest, record.spec
+def _failure_published(log_state: LogState, failure: WorkerFailed) -> LogState:
+    """Record a rank's failure, and decide whether to restart the ranks, quarantine the node or fail the run."""
+    attempts, attempt, spec = log_state.attempts, log_state.attempts.latest, log_state.spec
     if attempt is None or attempt.failure is not None or attempt.rank_of(failure.worker, failure.incarnation) is None:
-        return record
+        return log_state
     assert spec is not None
     node = attempt.members[failure.rank].node
-    can_exclude_node = sum(not known.left for known in record.nodes.values()) > spec.min_nodes
+    can_exclude_node = sum(not known.left for known in log_state.nodes.values()) > spec.min_nodes
     repeated = bool(failure.signature) and failure.signature == attempts.last_signature
-    dampers, fatal = record.dampers, ""
+    dampers, fatal = log_state.dampers, ""
     if failure.fatal:
         fatal = "a restart would not help"
-    elif record.restarts >= spec.max_restarts:
+    elif log_state.restarts >= spec.max_restarts:
         fatal = f"the limit of {counted(spec.max_restarts, 'restart')} was reached (--max-restarts)"
     elif repeated and node == attempts.last_node and can_exclude_node:
         # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
         dampers = quarantine.quarantine(
-            dampers, node, record.clock, f"the same failure occurred twice: {failure.error}"
+            dampers, node, log_state.clock, f"the same failure occurred twice: {failure.error}"
         )
     elif repeated and spec.stop_on_repeat:
         fatal = "the same failure occurred twice in a row (set --max-restarts to keep restarting)"
     elif failure.signature:
-        dampers = quarantine.failed(dampers, node, record.clock, failure.error, alone=not can_exclude_node)
+        dampers = quarantine.failed(dampers, node, log_state.clock, failure.error, alone=not can_exclude_node)
     attempts = dataclasses.replace(
         attempts,
         latest=dataclasses.replace(attempt, failure=failure),
@@ -173,51 +173,51 @@ def _failure_published(record: LogState, failure: WorkerFailed) -> LogState:
         last_node=node,
         fatal=fatal,
     )
-    return dataclasses.replace(record, attempts=attempts, dampers=dampers, restarts=record.restarts + (not fatal))
+    return dataclasses.replace(log_state, attempts=attempts, dampers=dampers, restarts=log_state.restarts + (not fatal))
 
 
 # --------------------------------------------------------------------------------------------------------- decisions
 
 
-def mixed_modes(record: LogState) -> JobFinished | None:
-    """Return the failed end of a run whose workers selected different modes, or ``None``."""
-    if len(record.attempts.selections) < 2:
+def mixed_modes(log_state: LogState) -> JobFinished | None:
+    """Return an event that fails the run if some workers use ring mode and others restart mode, or ``None``."""
+    if len(log_state.attempts.selections) < 2:
         return None
-    first, second = (f"{s.worker} {s.reason}, which selects {s.mode} mode" for s in record.attempts.selections)
+    first, second = (f"{s.worker} {s.reason}, which selects {s.mode} mode" for s in log_state.attempts.selections)
     reason = f"all workers of a job must use the same mode, but {first}, and {second}"
-    return JobFinished(run=record.run, outcome="failed", reason=reason)
+    return JobFinished(run=log_state.run, outcome="failed", reason=reason)
 
 
-def available_nodes(record: LogState, sight: LocalObservations, now: float) -> list[NodeReady]:
-    """Return the nodes that a new attempt could use, without quarantined nodes unless they are needed."""
-    assert record.spec is not None
+def available_nodes(log_state: LogState, local: LocalObservations, now: float) -> list[NodeReady]:
+    """Return the nodes that are ready to start ranks. Quarantined nodes are included only if too few others exist."""
+    assert log_state.spec is not None
     ready = [
         report
-        for node, report in record.attempts.ready.items()
-        if node in record.nodes and not record.nodes[node].draining and not node_is_gone(sight, node, now)
+        for node, report in log_state.attempts.ready.items()
+        if node in log_state.nodes and not log_state.nodes[node].draining and not node_is_gone(local, node, now)
     ]
-    excluded = kept_out(record, sight, now)
-    healthy_nodes = [node for node in _live_nodes(record, sight, now) if node not in excluded]
-    if len(healthy_nodes) < record.spec.min_nodes:
+    excluded = quarantined_nodes(log_state, local, now)
+    healthy_nodes = [node for node in _live_nodes(log_state, local, now) if node not in excluded]
+    if len(healthy_nodes) < log_state.spec.min_nodes:
         return ready
     return [report for report in ready if report.node not in excluded]
 
 
-def propose(view: View, now: float) -> Proposal | None:
-    """Return the next event that the service should publish, if any."""
-    record = view.record
-    attempt = record.attempts.latest
+def propose(state: MembershipState, now: float) -> Proposal | None:
+    """Return the next event to publish for a job in restart mode, such as a restart of all ranks, or ``None``."""
+    log_state = state.log_state
+    attempt = log_state.attempts.latest
     if attempt is not None and attempt.running:
-        return _supervise(view, attempt, now)
-    if attempt is not None and attempt.failure is None and not attempt.planned and record.stop is None:
+        return _supervise(state, attempt, now)
+    if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
         failure = root_cause(attempt)
-        return failure or JobFinished(run=record.run, outcome="completed", reason="all ranks exited with code 0")
-    if attempt is not None and attempt.failure is not None and record.attempts.fatal:
-        reason = f"{attempt.failure.error}; {record.attempts.fatal}"
-        return JobFinished(run=record.run, outcome="failed", reason=reason, root_worker=attempt.failure.worker)
-    if record.stop is not None:
-        return JobFinished(run=record.run, outcome="stopped", reason=record.stop.reason or "a stop was requested")
-    return _start(view, now)
+        return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
+    if attempt is not None and attempt.failure is not None and log_state.attempts.fatal:
+        reason = f"{attempt.failure.error}; {log_state.attempts.fatal}"
+        return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=attempt.failure.worker)
+    if log_state.stop is not None:
+        return JobFinished(run=log_state.run, outcome="stopped", reason=log_state.stop.reason or "a stop was requested")
+    return _start(state, now)
 
 
 def root_cause(attempt: Attempt) -> WorkerFailed | None:
@@ -229,7 +229,7 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     failed = [exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected]
     primary = [exit_ for exit_ in failed if not _may_be_secondary(exit_)]
     lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.worker not in attempt.exits]
-    if not lost and not failed:  # A node that was given up has returned, and has stopped its ranks as told.
+    if not lost and not failed:  # A node that was declared lost has returned and stopped its ranks.
         lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.node in attempt.lost]
     # Without an exception, an exit code may be any program's reaction to the loss of a peer.
     if lost and not any(exit_.error is not None for exit_ in primary):
@@ -277,76 +277,76 @@ def _failure(
     )
 
 
-def _supervise(view: View, attempt: Attempt, now: float) -> Proposal | None:
-    """Decide whether an attempt with running ranks must be stopped."""
-    if lost := _lost_nodes(view.record, view.sight, attempt, now):
-        return _world(view, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost)
+def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+    """Return an event that stops all running ranks if a rank failed or hangs, or if nodes joined or left."""
+    if lost := _lost_nodes(state.log_state, state.local, attempt, now):
+        return _world(state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost)
     if attempt.stopping:
         return None
     if attempt.planned:
-        return _world(view, "paused", attempt.planned, planned=True)
+        return _world(state, "paused", attempt.planned, planned=True)
     if _has_failed(attempt):
-        return _world(view, "paused", "a rank failed, so all ranks are being stopped")
-    return None if view.record.stop is not None else _hang_or_growth(view, attempt, now)
+        return _world(state, "paused", "a rank failed, so all ranks are being stopped")
+    return None if state.log_state.stop is not None else _hang_or_growth(state, attempt, now)
 
 
-def _hang_or_growth(view: View, attempt: Attempt, now: float) -> Proposal | None:
-    record, sight = view.record, view.sight
-    assert record.spec is not None
-    if record.spec.stuck_after:
-        stalls = [sight.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
+def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+    log_state, local = state.log_state, state.local
+    assert log_state.spec is not None
+    if log_state.spec.stuck_after:
+        stalls = [local.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
         # A node that has not preloaded the script's imports starts much later than the others. That is not a hang.
         initializing = any(stall is not None and stall.initializing for stall in stalls)
-        if not initializing and (hang := find_hang(stalls, record.spec.stuck_after)) is not None:
+        if not initializing and (hang := find_hang(stalls, log_state.spec.stuck_after)) is not None:
             return _failure(attempt, hang.rank, hang.description, hang.stack, signature=f"hang {hang.stack}")
     nodes = {member.node for member in attempt.members}
-    joining = [report.node for report in available_nodes(record, sight, now) if report.node not in nodes]
+    joining = [report.node for report in available_nodes(log_state, local, now) if report.node not in nodes]
     # Once a rank has finished, a restart would repeat the end of the script.
-    if joining and len(nodes) < _max_nodes(record) and not attempt.exits:
-        return _world(view, "paused", f"node {joining[0]} joined", planned=True)
+    if joining and len(nodes) < _max_nodes(log_state) and not attempt.exits:
+        return _world(state, "paused", f"node {joining[0]} joined", planned=True)
     return None
 
 
-def _lost_nodes(record: LogState, sight: LocalObservations, attempt: Attempt, now: float) -> list[Evidence]:
-    if is_cut_off(sight, now):
+def _lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, now: float) -> list[Evidence]:
+    if is_cut_off(local, now):
         return []
-    unreachable = reach(record, sight, now).out
+    unreachable = reach(log_state, local, now).out
     lost = []
     for node in dict.fromkeys(member.node for member in attempt.running):
         timeout = NODE_TIMEOUT_WHILE_STOPPING if attempt.stopping or node in unreachable else NODE_TIMEOUT
-        if node_is_gone(sight, node, now, at_least=timeout):
-            lost.append(observe("heartbeat", node, "membership", f"it sent no heartbeat for {timeout:g} s"))
+        if node_is_gone(local, node, now, at_least=timeout):
+            lost.append(observe("heartbeat", node, "membership", f"no heartbeat for {timeout:g} s"))
     return lost
 
 
-def _start(view: View, now: float) -> WorldChanged | None:
-    """Start the next attempt if enough nodes are ready. Otherwise publish what is missing."""
-    record, sight = view.record, view.sight
-    assert record.spec is not None
-    previous = record.attempts.latest
-    ready = available_nodes(record, sight, now)
-    nodes = assign_nodes(ready, previous.members if previous is not None else (), _max_nodes(record))
-    if len(nodes) < record.spec.min_nodes:
-        return _announce_waiting(view, now)
+def _start(state: MembershipState, now: float) -> WorldChanged | None:
+    """Return the event that starts all ranks if enough nodes are ready, or one that reports the missing nodes."""
+    log_state, local = state.log_state, state.local
+    assert log_state.spec is not None
+    previous = log_state.attempts.latest
+    ready = available_nodes(log_state, local, now)
+    nodes = assign_nodes(ready, previous.members if previous is not None else (), _max_nodes(log_state))
+    if len(nodes) < log_state.spec.min_nodes:
+        return _announce_waiting(state, now)
     # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that are known.
-    awaited = _max_nodes(record)
-    waited = now - sight.ready_since if sight.ready_since is not None else 0.0
+    awaited = _max_nodes(log_state)
+    waited = now - local.ready_since if local.ready_since is not None else 0.0
     if previous is not None:
-        usable = _live_nodes(record, sight, now) - kept_out(record, sight, now).keys()
+        usable = _live_nodes(log_state, local, now) - quarantined_nodes(log_state, local, now).keys()
         awaited = min(awaited, len(usable))
         # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt started without
         # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
         returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
         if returning - {report.node for report in ready} and waited < RETURN_TIMEOUT:
             return None
-    if len(nodes) < awaited and waited < record.spec.last_call:
+    if len(nodes) < awaited and waited < log_state.spec.last_call:
         return None
     members = tuple(member for report in nodes for member in report.members)
     size = f"{counted(len(members), 'rank')} on {counted(len(nodes), 'node')}"
     if previous is None:
-        return _world(view, "running", f"started {size}", members)
+        return _world(state, "running", f"started {size}", members)
     cause = previous.failure.error if previous.failure is not None else previous.planned
-    return _world(view, "running", f"restarted {size}, because {cause}", members, planned=previous.failure is None)
+    return _world(state, "running", f"restarted {size}, because {cause}", members, planned=previous.failure is None)
 
 
 def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: int) -> list[NodeReady]:
@@ -364,37 +364,37 @@ def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: 
     return sorted(nodes, key=lambda report: report.node_rank if report.node_rank >= 0 else limit)
 
 
-def _announce_waiting(view: View, now: float) -> WorldChanged | None:
-    record, sight = view.record, view.sight
-    assert record.spec is not None
-    live = sorted(_live_nodes(record, sight, now), key=natural)
-    missing = record.spec.min_nodes - len(live)
-    if not live or missing <= 0 or now - sight.world_at < _ANNOUNCE_AFTER:
+def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
+    log_state, local = state.log_state, state.local
+    assert log_state.spec is not None
+    live = sorted(_live_nodes(log_state, local, now), key=natural)
+    missing = log_state.spec.min_nodes - len(live)
+    if not live or missing <= 0 or now - local.world_at < _ANNOUNCE_AFTER:
         return None
-    awaiting = f"{counted(missing, 'more node')} ({len(live)} of {record.spec.min_nodes} present: {', '.join(live)})"
-    if awaiting == record.attempts.awaiting:
+    awaiting = f"{counted(missing, 'more node')} ({len(live)} of {log_state.spec.min_nodes} present: {', '.join(live)})"
+    if awaiting == log_state.attempts.awaiting:
         return None
-    return _world(view, "paused", "there are too few nodes", awaiting=awaiting)
+    return _world(state, "paused", "there are too few nodes", awaiting=awaiting)
 
 
-def _live_nodes(record: LogState, sight: LocalObservations, now: float) -> set[str]:
+def _live_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     return {
         name
-        for name, node in record.nodes.items()
-        if not node.left and not node.draining and not node_is_gone(sight, name, now) and record.targets.get(name, 1)
+        for name, node in log_state.nodes.items()
+        if not node.left and not node.draining and not node_is_gone(local, name, now) and log_state.targets.get(name, 1)
     }
 
 
-def _max_nodes(record: LogState) -> int:
-    """Return how many nodes an attempt may use. ``reknit scale`` spreads the ranks over all nodes."""
-    assert record.spec is not None
-    if record.scaled is None:
-        return record.spec.max_nodes
-    return max(record.spec.min_nodes, sum(count > 0 for count in record.targets.values()))
+def _max_nodes(log_state: LogState) -> int:
+    """Return the maximum number of nodes on which ranks may be started, taking ``reknit scale`` into account."""
+    assert log_state.spec is not None
+    if log_state.scaled is None:
+        return log_state.spec.max_nodes
+    return max(log_state.spec.min_nodes, sum(count > 0 for count in log_state.targets.values()))
 
 
 def _world(
-    view: View,
+    state: MembershipState,
     status: Literal["running", "paused"],
     reason: str,
     members: tuple[Member, ...] = (),
@@ -403,21 +403,21 @@ def _world(
     evidence: Sequence[Evidence] = (),
     awaiting: str = "",
 ) -> WorldChanged:
-    record, previous = view.record, view.record.attempts.latest
+    log_state, previous = state.log_state, state.log_state.attempts.latest
     before = {member.worker for member in previous.members} if previous is not None else set()
     failure = previous.failure if previous is not None and members else None
     return WorldChanged(
-        generation=record.generation + 1,
-        run=record.run,
+        generation=log_state.generation + 1,
+        run=log_state.run,
         mode="restart",
         status=status,
         members=members,
         reason=reason,
         evidence=tuple(evidence),
-        decided_by=view.proposer,
+        decided_by=state.proposer,
         added=tuple(member.worker for member in members if member.worker not in before),
         removed=(failure.worker,) if failure is not None else (),
         awaiting=awaiting,
-        restarts=record.restarts,
+        restarts=log_state.restarts,
         planned=planned,
     )

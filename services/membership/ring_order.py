@@ -14,138 +14,141 @@ from .state import Link, LinkHistory, Worker, ring_links
 from .topology import Topology, natural
 
 # ------------------------------------------------------------------------------------------------------ Order and roles
-# A ring begins in the order of the topology: host by host, rack by rack. Survivors keep their relative order, so slots
-# of the step in flight stay where they were computed. A spare takes the place of an active that is gone, so does nobody
-# else. A joiner stands behind the last of those that are nearest to it, of its host, else of its rack, and so on: that
-# splits no pair that is nearer to each other. Actives always stand before spares: the last active's result passes the
-# spares on its way round.
+# A new ring follows the topology: host by host and rack by rack. Survivors keep their relative order, so that the slots
+# of the current step stay where they were computed. Only a spare takes the position of a lost active worker. A joining
+# worker is placed after the last of its nearest members, which never separates two members that are closer to each
+# other. Active workers precede spares, so that the result of the all-reduce passes through the spares.
 #
-# A link that breaks again and again while both its ends live is routed round: an order is sought in which the two are
-# not neighbours. Where there is none, the links are chosen that broke least often: what broke long ago may be whole
-# again. Where that changes nothing the ring is turned round, so that the other end dials. A link that cannot even be
-# made is avoided from the first time on (`order_without`); if no order avoids those, `surviving_partition` says who
-# continues.
+# If a link between two live workers breaks repeatedly, the ring is reordered so that they are not neighbors. If that is
+# impossible, the links that broke least often are used. As a last resort, the ring is reversed, so that the other end
+# initiates the connection. A link that fails to connect is avoided after the first failure (`order_without`). If no
+# order avoids all such links, `surviving_partition` decides which workers continue.
 
 
-Pair = tuple[str, str]  # two workers, sorted
+Pair = tuple[str, str]  # Two worker IDs, sorted.
 
-_TRIED = 4096  # places that are tried at most in the search for an order
-_BEGINNINGS = 8  # members that an order is sought from
-REROUTE_AFTER = 2  # breaks of one link, with both ends alive, until the ring is routed round it
-
-
-FLAT = Topology()  # nothing is known of where nodes stand
+_MAX_SEARCH_STEPS = 4096  # Maximum number of steps in the search for a ring order.
+_MAX_STARTS = 8  # Number of starting members for the greedy search.
+REROUTE_AFTER = 2  # Number of breaks of a link between live workers after which the ring avoids it.
 
 
-def first_order(workers: Iterable[Worker], most_active: int, topology: Topology = FLAT) -> tuple[Member, ...]:
-    """Order of a ring that begins: the nodes in the order of the topology; the first `most_active` are active."""
-    there = list(workers)
-    rank = {node: i for i, node in enumerate(topology.order(w.node for w in there))}
-    ordered = sorted(there, key=lambda w: (rank[w.node], natural(w.worker)))
-    return tuple(w.member("active" if i < most_active else "spare") for i, w in enumerate(ordered))
+FLAT = Topology()  # A topology without any location information.
+
+
+def first_order(workers: Iterable[Worker], max_active: int, topology: Topology = FLAT) -> tuple[Member, ...]:
+    """Return the members of a new ring in topology order. The first `max_active` are active, the rest are spares."""
+    present = list(workers)
+    rank = {node: i for i, node in enumerate(topology.order(w.node for w in present))}
+    ordered = sorted(present, key=lambda w: (rank[w.node], natural(w.worker)))
+    return tuple(w.member("active" if i < max_active else "spare") for i, w in enumerate(ordered))
 
 
 def next_order(
     members: Sequence[Member],
     gone: Collection[str],
     joiners: Sequence[Worker],
-    most_active: int,
+    max_active: int,
     current: Collection[str],
     *,
     topology: Topology = FLAT,
 ) -> tuple[Member, ...]:
-    """Order and roles after some are gone and others join."""
+    """Return the ring order and roles after removing the workers in `gone` and adding the joining workers."""
     spares = [m for m in members if m.role == "spare" and m.worker not in gone]
     staying = sum(m.role == "active" and m.worker not in gone for m in members)
-    room = max(0, most_active - staying)  # nobody is demoted after a scaling down: the agents drain the surplus
+    vacancies = max(0, max_active - staying)  # A scale-down demotes no worker; the agents drain the surplus.
     actives: list[Member] = []
     for member in members:
         if member.role != "active":
             continue
         if member.worker not in gone:
             actives.append(member)
-        elif spares and room:
-            # one with current state, of those the nearest one; `min` takes the first of equals
+        elif spares and vacancies:
+            # Prefer a spare that has the current state, then the nearest one.
             spare = min(spares, key=lambda s: (s.worker not in current, -topology.nearness(s.node, member.node)))
             spares.remove(spare)
             actives.append(_as(spare, "active"))
-            room -= 1
-    promoted, spares = spares[:room], spares[room:]
-    room -= len(promoted)
-    for member in [*(_as(m, "active") for m in promoted), *(j.member("active") for j in joiners[:room])]:
-        _beside(actives, member, topology)
-    for joiner in joiners[room:]:
-        _beside(spares, joiner.member("spare"), topology)
+            vacancies -= 1
+    promoted, spares = spares[:vacancies], spares[vacancies:]
+    vacancies -= len(promoted)
+    for member in [*(_as(m, "active") for m in promoted), *(j.member("active") for j in joiners[:vacancies])]:
+        _insert_near(actives, member, topology)
+    for joining_worker in joiners[vacancies:]:
+        _insert_near(spares, joining_worker.member("spare"), topology)
     return (*actives, *spares)
 
 
-def _beside(members: list[Member], newcomer: Member, topology: Topology) -> None:
-    """Put a newcomer behind the last of those that are nearest to it."""
-    near = [topology.nearness(newcomer.node, m.node) for m in members]
+def _insert_near(members: list[Member], joining: Member, topology: Topology) -> None:
+    """Insert a joining member after the last of the members that are nearest to it."""
+    near = [topology.nearness(joining.node, m.node) for m in members]
     place = len(near) - near[::-1].index(max(near)) if near else 0
-    members.insert(place, newcomer)
+    members.insert(place, joining)
 
 
 def _as(member: Member, role: Literal["active", "spare"]) -> Member:
     return member if member.role == role else msgspec.structs.replace(member, role=role)
 
 
-def route_round(members: Sequence[Member], links: Mapping[Pair, int]) -> tuple[tuple[Member, ...], str]:
-    """Return an order that avoids links which broke repeatedly, and what was done in words (empty: nothing)."""
+def route_around(members: Sequence[Member], links: Mapping[Pair, int]) -> tuple[tuple[Member, ...], str]:
+    """Return a ring order that avoids repeatedly broken links, and a description (empty if nothing changed)."""
     bad = {pair: count for pair, count in links.items() if count >= REROUTE_AFTER}
-    touching = bad.keys() & neighbours(members)
+    touching = bad.keys() & neighbors(members)
     if not touching:
         return tuple(members), ""
 
     def broke(order: Sequence[Member]) -> int:
-        return sum(bad.get(pair, 0) for pair in neighbours(order))
+        return sum(bad.get(pair, 0) for pair in neighbors(order))
 
     named = " and ".join(f"{a}–{b}" for a, b in sorted(touching))
     avoided = sorted(bad, key=lambda pair: (-bad[pair], pair))
     while avoided:
         order = _order_without(members, {*avoided, *((b, a) for a, b in avoided)})
         if order is not None and broke(order) < broke(members):
-            how = "the links that broke least often are taken" if broke(order) else "they are no longer neighbours"
-            return order, f"{named} broke repeatedly: {how}"
-        avoided.pop()  # what broke least often may be whole again
+            how = "using the most reliable links" if broke(order) else "reordering the ring"
+            return order, f"link {named} broke repeatedly: {how}"
+        avoided.pop()  # The link that broke least often is the most likely to work again.
     actives = [m for m in members if m.role == "active"]
     spares = [m for m in members if m.role == "spare"]
-    return (*reversed(actives), *reversed(spares)), f"{named} broke repeatedly: the ring is turned round"
+    return (*reversed(actives), *reversed(spares)), f"link {named} broke repeatedly: reversing the ring"
 
 
 def order_without(
     members: Sequence[Member], unmade: Collection[Link], links: Mapping[Pair, int] | None = None
 ) -> tuple[Member, ...] | None:
-    """Return an order of the ring in which no link is one that cannot be made; None if none is found.
+    """Return a ring order that avoids the links that failed to connect, or ``None`` if none is found.
 
-    Sought first is one that avoids what broke repeatedly too, as `links` counts it, then one that avoids these links
-    both ways. The search is complete for some ten members; for more it ends after a bounded number of places that were
-    tried.
+    The preferred order also avoids the repeatedly broken links in `links`. The next best avoids the failed links in
+    both directions. The search is exhaustive for about ten members and bounded for more.
     """
     never = frozenset(unmade)
     both_ways = never | {(b, a) for a, b in never}
     broken = {pair for pair, count in (links or {}).items() if count >= REROUTE_AFTER}
-    doubtful = both_ways | broken | {(b, a) for a, b in broken}
-    orders = (_order_without(members, avoided) for avoided in dict.fromkeys((doubtful, both_ways, never)))
+    unreliable = both_ways | broken | {(b, a) for a, b in broken}
+    orders = (_order_without(members, avoided) for avoided in dict.fromkeys((unreliable, both_ways, never)))
     return next((order for order in orders if order is not None), None)
 
 
 def _order_without(members: Sequence[Member], never: Collection[Link]) -> tuple[Member, ...] | None:
-    """Search from place to place, whoever stood next first; actives before spares."""
+    """Search depth-first for an order of the ring's workers that avoids the connections in `never`.
+
+    Orders that are close to the current order are tried first.
+    """
     if len(members) < 2:
         return tuple(members)
     actives = [m for m in members if m.role == "active"]
     spares = [m for m in members if m.role == "spare"]
     place = {m.worker: i for i, m in enumerate(members)}
-    left = _TRIED
+    left = _MAX_SEARCH_STEPS
 
     def choices(at: Member, taken: Collection[str]) -> list[Member]:
-        """Who may follow, the best one last: spares only behind all actives."""
+        """Return the workers that may follow `at` in the ring, with the best candidate last.
+
+        Spare workers are placed after all active workers.
+        """
         rest = [m for m in actives if m.worker not in taken] or [m for m in spares if m.worker not in taken]
         fit = [m for m in rest if (at.worker, m.worker) not in never]
         return sorted(fit, key=lambda m: (place[m.worker] - place[at.worker]) % len(members), reverse=True)
 
-    # a ring of one role may begin anywhere; with spares, they must fit behind the last active and before the first
+    # Without spares, all rotations are equivalent. With spares, the choice of the first active worker matters.
     firsts = actives if actives and spares else (actives or spares)[:1]
     for first in firsts:
         order, taken = [first], {first.worker}
@@ -165,56 +168,58 @@ def _order_without(members: Sequence[Member], never: Collection[Link]) -> tuple[
     return None
 
 
-def order_to_learn(members: Sequence[Member], linkage: LinkHistory) -> tuple[Member, ...] | None:
-    """Return an order with as many links of which nothing is known as a short search finds; None if all are known.
+def exploratory_order(members: Sequence[Member], linkage: LinkHistory) -> tuple[Member, ...] | None:
+    """Return a ring order that tries many connections between workers that have not been tested yet.
 
-    For a ring in which no order avoids the links that cannot be made: what is found out now decides who goes on. Of a
-    pair that was tried one way little is expected the other way.
+    This gathers connectivity information for `surviving_partition` when no order avoids the failed links. A pair that
+    was tested in one direction counts as tested. The result is ``None`` if a greedy search finds no untested link.
     """
     known = linkage.made | linkage.unmade
     actives = [m for m in members if m.role == "active"]
     spares = [m for m in members if m.role == "spare"]
 
-    def told(a: Member, b: Member) -> int:
+    def times_tested(a: Member, b: Member) -> int:
         return ((a.worker, b.worker) in known) + ((b.worker, a.worker) in known)
 
-    def from_here(first: Member) -> tuple[Member, ...]:
+    def greedy_order(first: Member) -> tuple[Member, ...]:
         order = [first]
         for group in (actives, spares):
             rest = [m for m in group if m is not first]
             while rest:
-                order.append(min(rest, key=lambda m: told(order[-1], m)))
+                order.append(min(rest, key=lambda m: times_tested(order[-1], m)))
                 rest.remove(order[-1])
         return tuple(order)
 
     def unknown(order: Sequence[Member]) -> int:
-        return sum(told(a, b) == 0 for a, b in zip(order, [*order[1:], order[0]], strict=True))
+        return sum(times_tested(a, b) == 0 for a, b in zip(order, [*order[1:], order[0]], strict=True))
 
     if len(members) < 2:
         return None
-    best = max(map(from_here, (actives or spares)[:_BEGINNINGS]), key=unknown)
+    best = max(map(greedy_order, (actives or spares)[:_MAX_STARTS]), key=unknown)
     return best if unknown(best) else None
 
 
-def neighbours(members: Sequence[Member]) -> set[Pair]:
-    """Pairs of workers that are linked in this order."""
+def neighbors(members: Sequence[Member]) -> set[Pair]:
+    """Return the pairs of workers that are adjacent in this ring order."""
     return {(min(link), max(link)) for link in ring_links(members)}
 
 
 # --------------------------------------------------------------------------------------------------- Network partitions
-# Nobody is dead, and all reach the broker, so no evidence will ever settle it, and without a ring nobody commits a
-# step. After some tries the greatest part whose members could link with each other goes on. Those of the other parts
-# are put out: they are evicted as somebody who froze is, and come back as newcomers once they can learn from a member,
-# that is, when the path is there again. Who is put out again and again is held down as any other node that flaps.
+# If all workers are alive and reach the broker but not each other, the failure detector never intervenes and no step
+# commits. After several attempts, the largest connected group therefore continues and the other workers are evicted.
+# They rejoin as soon as they can sync from a member. A node that is evicted repeatedly is treated as flapping.
 
 
-TRIES = 4  # rings of the same members, tried without a step between them, before anybody is put out: some 10 s
+TRIES = 4  # Consecutive failed attempts to connect the same members before any are evicted (about 10 s).
 TRIES_KNOWN = 2
-"""... if each link that a ring could have was tried: there are few of two or three members; more tries tell no more.
-One is enough if whatever failed did so both ways: a path that is cut does, a lost packet or two do not."""
-MOST_TRIES = 8  # ... although there are orders that have not been tried: of many members there always are.
+"""Replaces `TRIES` once the connection between every pair of workers has been tested.
+
+A single attempt suffices if every failure occurred in both directions, which indicates a partition rather than packet
+loss.
+"""
+MAX_TRIES = 8  # Attempts after which workers are evicted even if untested orders remain.
 TRIES_AGAIN = 1
-"""... where it is enough to put those out that were put out before, and have been in no whole ring since."""
+"""Replaces `TRIES` if all failed links involve workers that have not committed a step since their last eviction."""
 _LISTED = 4
 
 
@@ -225,30 +230,30 @@ def surviving_partition(
     workers: Mapping[str, Worker],
     before: Collection[str] = (),
 ) -> tuple[Member, ...]:
-    """Return who goes on, in the order of `members`: all of them unless it is time to put somebody out.
+    """Return the members that continue after `tries` failed attempts to connect the ring, in ring order.
 
-    They live, and could not be linked in so many tries without a step between them. `before`: those who were put out
-    before, and have been in no whole ring since.
+    All members are returned until an eviction is due. `before` holds the workers that were evicted in an earlier
+    partition and have not committed a step since.
     """
-    everybody = tuple(members)
-    if tries < _enough(everybody, linkage) or not linkage.unmade:
-        return _without(members, before, linkage, workers) if tries >= TRIES_AGAIN else everybody
+    all_members = tuple(members)
+    if tries < _tries_before_eviction(all_members, linkage) or not linkage.unmade:
+        return _without(members, before, linkage, workers) if tries >= TRIES_AGAIN else all_members
     possible = order_without(members, linkage.unmade) is not None
-    if possible and tries < MOST_TRIES:
-        return everybody
-    parts = _parts(members, linkage)
+    if possible and tries < MAX_TRIES:
+        return all_members
+    parts = _components(members, linkage)
     if possible and len(parts) == 1:
-        return everybody
-    part = max(parts, key=lambda p: _worth(p, workers))
+        return all_members
+    part = max(parts, key=lambda p: _partition_priority(p, workers))
     while len(part) > 1 and order_without(part, linkage.unmade) is None:
         worst = max(part, key=lambda m: (not _current(m, workers), _failures(m, part, linkage), _seq(m, workers)))
         part = tuple(m for m in part if m is not worst)
     return part
 
 
-def _enough(members: Sequence[Member], linkage: LinkHistory) -> int:
-    """After how many tries somebody may be put out."""
-    if order_to_learn(members, linkage) is not None or order_without(members, linkage.unmade) is not None:
+def _tries_before_eviction(members: Sequence[Member], linkage: LinkHistory) -> int:
+    """Return how many attempts to connect the ring must fail before unreachable workers are evicted."""
+    if exploratory_order(members, linkage) is not None or order_without(members, linkage.unmade) is not None:
         return TRIES
     return 1 if all((b, a) in linkage.unmade for a, b in linkage.unmade) else TRIES_KNOWN
 
@@ -256,28 +261,28 @@ def _enough(members: Sequence[Member], linkage: LinkHistory) -> int:
 def _without(
     members: Sequence[Member], before: Collection[str], linkage: LinkHistory, workers: Mapping[str, Worker]
 ) -> tuple[Member, ...]:
-    """Return the members without those that were put out before, if theirs alone are the links that cannot be made."""
+    """Exclude workers that were evicted in an earlier network partition, if all failed connections involve them."""
     rest = tuple(m for m in members if m.worker not in before)
     to_blame = bool(linkage.unmade) and all(a in before or b in before for a, b in linkage.unmade)
     return rest if to_blame and any(_current(m, workers) for m in rest) else tuple(members)
 
 
 def partition_evidence(out: Iterable[str], stay: Collection[str], linkage: LinkHistory) -> tuple[Evidence, ...]:
-    """Return the evidence about each of those that are put out: the links with the others that could not be made."""
+    """Return the failed connections that justify evicting each worker in `out` after a network partition."""
     found: list[Evidence] = []
     for worker in out:
         about = [
-            observe("ring", worker, a, f"it cannot link to {b}" if a == worker else f"{a} cannot link to it")
+            observe("ring", worker, a, f"cannot connect to {b}" if a == worker else f"unreachable from {a}")
             for a, b in sorted(linkage.unmade)
             if (a == worker and b in stay) or (b == worker and a in stay)
         ]
-        alone = observe("ring", worker, "membership", "no ring of those that go on has a place for it")
+        alone = observe("ring", worker, "membership", "no working ring order includes this worker")
         found += about[:_LISTED] or [alone]
     return tuple(found)
 
 
-def _parts(members: Sequence[Member], linkage: LinkHistory) -> list[tuple[Member, ...]]:
-    """Members that are connected by links which could be made, part by part."""
+def _components(members: Sequence[Member], linkage: LinkHistory) -> list[tuple[Member, ...]]:
+    """Group the workers into sets that can reach each other, based on the connections that have succeeded."""
     part = {m.worker: m.worker for m in members}
 
     def root(name: str) -> str:
@@ -294,8 +299,11 @@ def _parts(members: Sequence[Member], linkage: LinkHistory) -> list[tuple[Member
     return [tuple(p) for p in found.values()]
 
 
-def _worth(part: Sequence[Member], workers: Mapping[str, Worker]) -> tuple[int, int, int]:
-    """Order parts: those who have the state count first, then all, then who is in the job for longest."""
+def _partition_priority(part: Sequence[Member], workers: Mapping[str, Worker]) -> tuple[int, int, int]:
+    """Return a sort key that selects which side of a network partition continues training.
+
+    The key compares the number of workers with the training state, then the size, and then the earliest join.
+    """
     return sum(_current(m, workers) for m in part), len(part), -min(_seq(m, workers) for m in part)
 
 

@@ -1,8 +1,8 @@
-"""How a run ends: completed, stopped, or failed with its root cause.
+"""Decides whether a run has completed, stopped or failed, and finds the root cause of a failure.
 
-A run fails at once when the script itself fails before anything was committed, when one step fails again and again
-(poison), or when the restart budget is spent. The root named is the first failure of that burst in the log's order;
-what followed from it (lost connections, ended runs) is never named instead.
+A run fails if the script raises before the first step is committed, if the same step fails repeatedly, or if the
+restart limit is exceeded. The root cause is the first of the related failures in the event log, skipping secondary
+errors such as lost connections.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from reknit.events import JobFinished, Member
 from .observations import node_is_gone
 from .state import Failure, LocalObservations, LogState
 
-RETRIES = 3  # restarts after failures of the same kind without progress
-NEAR = 10  # committed steps within which failures at one step count as the same poison
-FAR = 1000  # the same where workers disagree: that may take a while
-AT_ONCE = 5.0  # seconds after which a run that was stopped at once ends even if not every process was reported gone
-_FOLLOW_UPS = frozenset(
+RETRIES = 3  # Number of restarts allowed after identical failures without progress.
+REPEAT_WINDOW = 10  # Failures at the same step count as repeats if they occur within this many committed steps.
+DIVERGENCE_WINDOW = 1000  # Replaces `REPEAT_WINDOW` for diverged weights, which can take many steps to recur.
+STOP_TIMEOUT = 5.0  # Seconds after which an immediate stop ends the run, even if some exits have not been reported.
+_SECONDARY_ERRORS = frozenset(
     {
         "BrokenPipeError",
         "ConnectionAbortedError",
@@ -35,162 +35,177 @@ _FOLLOW_UPS = frozenset(
 )
 
 
-def outcome(record: LogState, sight: LocalObservations, alive: Collection[Member], now: float) -> JobFinished | None:
-    """Return how the run ends, None while it goes on."""
-    if not record.open:
+def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float) -> JobFinished | None:
+    """Return the event that ends the run, or ``None`` if the run continues."""
+    if not log_state.open:
         return None
-    failed = failure_of(record, alive)
+    failed = failure_of(log_state, alive)
     if failed is not None:
         return failed
-    if record.completed() and not alive:
-        return _completed(record)
-    if record.stop is not None and (_overdue(record, sight, now) or (not alive and _all_ended(record, sight, now))):
-        reason = record.stop.reason or "it was asked to stop"
-        return _finished(record, "stopped", reason)
-    if _never_joined(record):
-        return _finished(record, "completed", "the script ended on every node without joining the ring")
+    if log_state.completed() and not alive:
+        return _completed(log_state)
+    if log_state.stop is not None and (
+        _overdue(log_state, local, now) or (not alive and _all_ended(log_state, local, now))
+    ):
+        reason = log_state.stop.reason or "a stop was requested"
+        return _finished(log_state, "stopped", reason)
+    if _never_joined(log_state):
+        return _finished(log_state, "completed", "the script exited on every node without joining the ring")
     return None
 
 
-def failure_of(record: LogState, alive: Collection[Member]) -> JobFinished | None:
-    """Return the failed end of a run whose failures are beyond mending, else None."""
-    if not record.failures or record.completed():
+def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
+    """Return the event that fails the run if its failures are unrecoverable, or ``None``."""
+    if not log_state.failures or log_state.completed():
         return None
-    rules = [_before_the_first_step, _refused, _again_and_again, _poison, _disagreement, _budget]
-    ours = dataclasses.replace(record, failures=tuple(f for f in record.failures if not f.leased))
-    for rule in rules if alive else [*rules, _given_up]:
-        seen = record if rule in (_budget, _given_up) else ours
+    rules = [
+        _before_the_first_step,
+        _usage_error,
+        _repeated_startup_failure,
+        _repeated_step_failure,
+        _repeated_divergence,
+        _restart_limit,
+    ]
+    ours = dataclasses.replace(log_state, failures=tuple(f for f in log_state.failures if not f.leased))
+    for rule in rules if alive else [*rules, _all_agents_left]:
+        seen = log_state if rule in (_restart_limit, _all_agents_left) else ours
         burst, reason = rule(seen) if seen.failures else ((), "")
         if burst:
-            # the first failure that is not merely the echo of another
-            root = next((f for f in burst if f.error_type not in _FOLLOW_UPS), burst[0])
+            # The root cause is the first failure that is not a consequence of another.
+            root = next((f for f in burst if f.error_type not in _SECONDARY_ERRORS), burst[0])
             log = f" (log: {root.log})" if root.log else ""
             text = f"{root.worker}: {root.text}{log}; {reason}"
-            return _finished(record, "failed", text, root_worker=root.worker)
+            return _finished(log_state, "failed", text, root_worker=root.worker)
     return None
 
 
-def _before_the_first_step(record: LogState) -> tuple[Sequence[Failure], str]:
-    if record.began:
+def _before_the_first_step(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    if log_state.has_committed:
         return (), ""
-    burst = [f for f in record.failures if f.cause == "exception" or (not f.registered and f.cause == "exit")]
-    if record.terms is None:  # nobody has asked for steps: it may be a job of leased shards
-        return burst, "the script would fail there again, so it is not tried again"
-    return burst, "no step was committed before, so it is not tried again"
+    burst = [f for f in log_state.failures if f.cause == "exception" or (not f.registered and f.cause == "exit")]
+    if log_state.terms is None:  # No worker has started a training loop, so the job may only use leases.
+        return burst, "not retrying, because the script would fail again"
+    return burst, "not retrying, because the script failed before the first step"
 
 
-def _refused(record: LogState) -> tuple[Sequence[Failure], str]:
-    """What can't be trained as it is written is refused again by every worker; the first of them may only be odd."""
-    last = record.failures[-1]
-    if not last.usage_error or any(record.ending(member) is None for member in record.members):
+def _usage_error(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    """Return the failures and the reason to fail the run, if a `UsageError` occurred and no worker is left.
+
+    While other workers are still running, the error could be specific to one machine.
+    """
+    last = log_state.failures[-1]
+    if not last.usage_error or any(log_state.ending(member) is None for member in log_state.members):
         return (), ""
-    return [f for f in record.failures if f.text == last.text], "it would be refused again"
+    return [f for f in log_state.failures if f.text == last.text], "not retrying, because the usage error would recur"
 
 
-def _again_and_again(record: LogState) -> tuple[Sequence[Failure], str]:
-    last = record.failures[-1]
-    if record.began or last.cause == "external":
+def _repeated_startup_failure(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    last = log_state.failures[-1]
+    if log_state.has_committed or last.cause == "external":
         return (), ""
-    burst = [f for f in record.failures if f.worker == last.worker and f.text == last.text]
+    burst = [f for f in log_state.failures if f.worker == last.worker and f.text == last.text]
     if len(burst) <= RETRIES:
         return (), ""
-    when = "" if record.terms is None else ", before the first step was committed"
-    return burst, f"the same after each of {RETRIES} restarts{when}"
+    when = "" if log_state.terms is None else ", before the first step"
+    return burst, f"the same failure occurred after each of {RETRIES} restarts{when}"
 
 
-def _poison(record: LogState) -> tuple[Sequence[Failure], str]:
-    last = record.failures[-1]
+def _repeated_step_failure(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    last = log_state.failures[-1]
     burst = [
         f
-        for f in record.failures
-        if _by_itself(f) and f.step == last.step and abs(f.committed - last.committed) <= NEAR
+        for f in log_state.failures
+        if _caused_by_script(f) and f.step == last.step and abs(f.committed - last.committed) <= REPEAT_WINDOW
     ]
-    if not _by_itself(last) or len(burst) <= RETRIES:
+    if not _caused_by_script(last) or len(burst) <= RETRIES:
         return (), ""
-    # no count: others fail at it too until they hear of the end, and the summary counts them all
-    return burst, f"step {last.step} fails again and again: the script or its data is to blame"
+    # The message has no count, because other workers may still fail. The run summary reports the total.
+    return burst, f"step {last.step} failed repeatedly, which indicates a problem in the script or its data"
 
 
-def _by_itself(failure: Failure) -> bool:
-    """True if the script has raised, or has ended its process: `sys.exit(3)`."""
+def _caused_by_script(failure: Failure) -> bool:
+    """Return whether the script caused the failure, by raising an exception or exiting with an error code."""
     return failure.cause in ("exception", "exit")
 
 
-def _disagreement(record: LogState) -> tuple[Sequence[Failure], str]:
-    """Workers hold different weights, nobody can tell which are right, and it is so again after each restart."""
-    last = record.failures[-1]
+def _repeated_divergence(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    """Fail the run if the workers' weights diverge again after each restart."""
+    last = log_state.failures[-1]
     burst = [
         f
-        for f in record.failures
-        if f.error_type == "Diverged" and f.worker == last.worker and abs(f.committed - last.committed) <= FAR
+        for f in log_state.failures
+        if f.error_type == "Diverged"
+        and f.worker == last.worker
+        and abs(f.committed - last.committed) <= DIVERGENCE_WINDOW
     ]
     if last.error_type != "Diverged" or len(burst) <= RETRIES:
         return (), ""
     return burst, (
-        f"the same after each of {RETRIES} restarts, so it is the script: what it does after the loop over the "
-        "micro-batches must follow from what all workers share (step.loss, step.metrics, tracked state), not from a "
-        "clock, a file, ring.id or a loss of its own"
+        f"the weights diverged after each of {RETRIES} restarts. Code after the micro-batch loop must depend only "
+        "on values that all workers share (step.loss, step.metrics, tracked state), not on the time, a file, "
+        "ring.id or a local loss"
     )
 
 
-def _budget(record: LogState) -> tuple[Sequence[Failure], str]:
-    if record.spec is None or record.restarts <= record.spec.max_restarts:
+def _restart_limit(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    if log_state.spec is None or log_state.restarts <= log_state.spec.max_restarts:
         return (), ""
-    return _latest(
-        record
-    ), f"restart budget spent: {record.restarts} unexpected exits, {record.spec.max_restarts} allowed"
+    exits = f"{log_state.restarts} unexpected exits, {log_state.spec.max_restarts} allowed"
+    return _latest(log_state), f"restart limit exceeded: {exits} (--max-restarts)"
 
 
-def _latest(record: LogState) -> Sequence[Failure]:
-    """Failures since the last step was committed."""
-    return [f for f in record.failures if f.committed == record.failures[-1].committed]
+def _latest(log_state: LogState) -> Sequence[Failure]:
+    """Return the worker failures that occurred at the same training progress as the most recent failure."""
+    return [f for f in log_state.failures if f.committed == log_state.failures[-1].committed]
 
 
-def _given_up(record: LogState) -> tuple[Sequence[Failure], str]:
-    """Every agent has left, and not one of them because its workers were asked to leave."""
-    left = bool(record.nodes) and all(node.left and not node.lost for node in record.nodes.values())
-    endings = [record.ending(started) for started in record.started.values()]
-    if record.stop is not None or not left or not all(e and e.how in ("died", "evicted") for e in endings):
+def _all_agents_left(log_state: LogState) -> tuple[Sequence[Failure], str]:
+    """Fail the run if all agents have left after their workers died or were evicted."""
+    left = bool(log_state.nodes) and all(node.left and not node.lost for node in log_state.nodes.values())
+    endings = [log_state.ending(started) for started in log_state.started.values()]
+    if log_state.stop is not None or not left or not all(e and e.how in ("died", "evicted") for e in endings):
         return (), ""
-    return _latest(record), "no node can go on"
+    return _latest(log_state), "no node can continue"
 
 
-def _completed(record: LogState) -> JobFinished:
-    done = [e for e in record.endings.values() if e.complete]
+def _completed(log_state: LogState) -> JobFinished:
+    done = [e for e in log_state.endings.values() if e.complete]
     hashes = sorted({e.state_hash for e in done if e.state_hash})
     step = max(e.step for e in done)
     differ = f"; their final states differ: {', '.join(hashes)}" if len(hashes) > 1 else ""
     reason = f"{len(done)} worker{'s' if len(done) > 1 else ''} finished at step {step}{differ}"
-    return _finished(record, "completed", reason, state_hash=hashes[0] if hashes else "")
+    return _finished(log_state, "completed", reason, state_hash=hashes[0] if hashes else "")
 
 
-def _overdue(record: LogState, sight: LocalObservations, now: float) -> bool:
-    """True if the run was to be stopped at once and that was a while ago."""
-    at_once = record.stop is not None and record.stop.at_once
-    return at_once and sight.stop_since is not None and now - sight.stop_since > AT_ONCE
+def _overdue(log_state: LogState, local: LocalObservations, now: float) -> bool:
+    """Return whether an immediate stop was requested more than `STOP_TIMEOUT` seconds ago."""
+    at_once = log_state.stop is not None and log_state.stop.at_once
+    return at_once and local.stop_since is not None and now - local.stop_since > STOP_TIMEOUT
 
 
-def _all_ended(record: LogState, sight: LocalObservations, now: float) -> bool:
-    """True if no process that was started is known to live; a node that is gone has none."""
-    return all(node_is_gone(sight, node, now) for node in record.living.values())
+def _all_ended(log_state: LogState, local: LocalObservations, now: float) -> bool:
+    """Return whether every started process has ended or is on a lost node."""
+    return all(node_is_gone(local, node, now) for node in log_state.living.values())
 
 
-def _never_joined(record: LogState) -> bool:
-    """True if the script ended well everywhere without ever taking part: not every script has a step loop."""
-    if record.spec is None or record.workers or not record.nodes:
+def _never_joined(log_state: LogState) -> bool:
+    """Return whether the script succeeded on every node without joining the ring."""
+    if log_state.spec is None or log_state.workers or not log_state.nodes:
         return False
-    endings = [record.ending(started) for started in record.started.values()]
-    well = [e for e in endings if e is not None and e.code == 0]
-    expected = sum(node.nproc for node in record.nodes.values())
-    return len(record.nodes) >= record.spec.min_nodes and len(well) == len(endings) >= max(expected, 1)
+    endings = [log_state.ending(started) for started in log_state.started.values()]
+    succeeded = [e for e in endings if e is not None and e.code == 0]
+    expected = sum(node.nproc for node in log_state.nodes.values())
+    return len(log_state.nodes) >= log_state.spec.min_nodes and len(succeeded) == len(endings) >= max(expected, 1)
 
 
-def _finished(record: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = "") -> JobFinished:
+def _finished(
+    log_state: LogState, how: str, reason: str, *, root_worker: str = "", state_hash: str = ""
+) -> JobFinished:
     return JobFinished(
-        run=record.run,
+        run=log_state.run,
         outcome=how,  # type: ignore[arg-type]
         reason=reason,
-        step=record.committed,
+        step=log_state.committed,
         state_hash=state_hash,
         root_worker=root_worker,
     )

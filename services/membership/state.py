@@ -14,11 +14,11 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 from reknit.events import (
     Alert,
-    AnyPulse,
+    AnyHeartbeat,
     Content,
     Evidence,
     JobFinished,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     ListedHost,
     Member,
@@ -43,20 +43,20 @@ from .quarantine import Damper
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """One start of all ranks."""
+    """One launch of all ranks of a job in restart mode. Each restart creates a new attempt."""
 
     generation: int
     members: tuple[Member, ...]  # In rank order.
     exits: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)  # By worker, in log order.
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Node -> reason, for nodes whose remaining ranks will never be reported as exited."""
+    """The nodes that were lost during this attempt, each with the reason. Their ranks will not report an exit."""
     planned: str = ""  # Why the attempt is stopped deliberately. Failures that follow such a stop do not count.
     stopping: bool = False  # The agents have been asked to stop the ranks.
     failure: WorkerFailed | None = None  # The root cause, once it has been published.
 
     @property
     def running(self) -> tuple[Member, ...]:
-        """The members that may still be running."""
+        """The workers of this launch that have not reported an exit and whose nodes have not been lost."""
         return tuple(m for m in self.members if m.worker not in self.exits and m.node not in self.lost)
 
     def rank_of(self, worker: str, incarnation: int) -> int | None:
@@ -67,14 +67,14 @@ class Attempt:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempts:
-    """The latest attempt of a run, and what the next one depends on."""
+    """The state of a run in restart mode: the latest launch of its ranks, the ready nodes and the latest failure."""
 
     ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)  # By node, in order of arrival.
     latest: Attempt | None = None
     last_signature: str = ""  # Signature of the latest failure.
     last_node: str = ""  # Node of the latest failure.
     fatal: str = ""  # Why the latest failure ends the run; empty if the ranks are restarted.
-    awaiting: str = ""  # What the latest world said that the run is waiting for.
+    awaiting: str = ""  # What the run is waiting for, according to the latest membership change.
     selections: tuple[ModeSelected, ...] = ()  # The first selection of each mode. Two entries fail the run.
 
 
@@ -82,30 +82,32 @@ class Attempts:
 
 
 Link: TypeAlias = tuple[str, str]
-"""Who dials, and whom. A path that is cut fails both ways; a firewall may let one of them through."""
+"""A directed link: the connecting worker and the accepting worker. A firewall may block only one direction."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LinkHistory:
-    """What rings that were tried one after the other, without a step between them, have told of the network.
+    """The connectivity observed in consecutive attempts to connect a ring, since the last committed step.
 
-    A link that was made and broke says nothing here: only one that cannot be made is evidence of a path that is not
-    there. When a step is committed, everything is forgotten: the network is what it is today.
+    Only a link that fails to connect is evidence of a partition. A link that connected and broke later is not.
     """
 
-    unmade: frozenset[Link] = frozenset()  # links that could not be made, once or more often
-    made: frozenset[Link] = frozenset()  # links of the same rings of which nobody said so
+    unmade: frozenset[Link] = frozenset()  # Links that failed to connect at least once.
+    made: frozenset[Link] = frozenset()  # Links of the same attempts that were not reported as failed.
 
     def after(self, members: Sequence[Member], breaks: Sequence[RingBroken]) -> LinkHistory:
-        """Return it with one more ring of these members, which ended with these reports."""
-        told = frozenset((b.worker, b.peer) for b in breaks if b.unmade)
-        if not told:
+        """Return the connection history updated with one more attempt to connect these workers in a ring.
+
+        `breaks` holds the connection failures that the workers reported for that attempt.
+        """
+        failed = frozenset((b.worker, b.peer) for b in breaks if b.unmade)
+        if not failed:
             return self
-        unmade = self.unmade | told
+        unmade = self.unmade | failed
         return LinkHistory(unmade, (self.made | ring_links(members)) - unmade)
 
     def among(self, workers: Collection[str]) -> LinkHistory:
-        """Return what is known of the links between these workers."""
+        """Return the history of successful and failed connections, restricted to those between the given workers."""
         unmade, made = (
             frozenset((a, b) for a, b in some if a in workers and b in workers) for some in (self.unmade, self.made)
         )
@@ -113,7 +115,7 @@ class LinkHistory:
 
 
 def ring_links(members: Sequence[Member]) -> frozenset[Link]:
-    """Return the links of a ring in this order, each as who dials and whom."""
+    """Return the directed links of a ring in the given order."""
     names = [m.worker for m in members]
     return frozenset(zip(names, names[1:] + names[:1], strict=True)) if len(names) > 1 else frozenset()
 
@@ -126,7 +128,7 @@ WorkerIncarnation = tuple[str, int]  # The ID of a worker, and its incarnation n
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Worker:
-    """A worker that registered and was let in: its newest life."""
+    """A worker process that has registered with the membership service and was accepted."""
 
     worker: str
     incarnation: int
@@ -135,24 +137,24 @@ class Worker:
     address: str
     client_id: int = 0
     has_state_of: int = -1
-    seq: int = 0  # stream sequence of the registration: the order of arrival
+    seq: int = 0  # Stream sequence of the registration, which defines the arrival order.
     current: bool = False
-    """This life has the state: it has caught up, in the ring or beside it, or was there at the beginning."""
+    """Whether this incarnation has the training state, because it has synced or was a member from the start."""
     leaving: bool = False
-    unsaved: bool = False  # it leaves with steps that no checkpoint has
-    frozen: str = ""  # kernel process state as its agent reported it, empty when it runs
-    unreachable: str = ""  # why a dial got no answer, empty when none was tried or it was answered
-    content: Content = dataclasses.field(default_factory=Content)  # what its dataset holds, as far as it has told
+    unsaved: bool = False  # Whether the worker is leaving with steps that no checkpoint contains.
+    frozen: str = ""  # Kernel process state as reported by the agent; empty if the process is running.
+    unreachable: str = ""  # Error of the latest TCP probe that timed out; empty if there was none.
+    content: Content = dataclasses.field(default_factory=Content)  # Fingerprint of the worker's dataset.
     code: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """File of its script -> digest; the script itself is the first."""
+    """Digest of each source file, starting with the script itself."""
 
     @property
-    def life(self) -> WorkerIncarnation:
-        """Id and incarnation."""
+    def key(self) -> WorkerIncarnation:
+        """The worker's ID and incarnation number."""
         return self.worker, self.incarnation
 
     def member(self, role: Literal["active", "spare"]) -> Member:
-        """Return the worker as a member of a world."""
+        """Return the worker's entry for the member list of a `WorldChanged` event, as an active or spare worker."""
         return Member(
             worker=self.worker,
             incarnation=self.incarnation,
@@ -165,7 +167,7 @@ class Worker:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Started:
-    """A process that an agent forked; it may not have registered yet."""
+    """A worker process that an agent has forked, but that may not have registered yet."""
 
     worker: str
     incarnation: int
@@ -174,256 +176,265 @@ class Started:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Node:
-    """An agent's node."""
+    """A node whose agent has joined the run."""
 
     node: str
     nproc: int
     client_id: int = 0
     seq: int = 0
-    host: str = ""  # address that its agent is reached at
+    host: str = ""  # Address of the node's agent.
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    gossip: str = ""  # address at which its agent takes gossip, empty if it takes none
-    on: ListedHost | None = None  # of the newest list of hosts the one that it is on
-    listed_as: str = ""  # what a list called the host that it is on, or was on last
+    gossip: str = ""  # The agent's gossip address; empty if gossip is disabled.
+    on: ListedHost | None = None  # The node's entry in the latest host list.
+    listed_as: str = ""  # The name under which the node last appeared in a host list.
     left: bool = False
-    room: int = 0  # workers that its processors or accelerators are enough for; 0: not told
-    lost: bool = False  # left, but not by its own word: its agent was found gone
+    capacity: int = 0  # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
+    lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
     draining: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Ending:
-    """How one life of a worker ended."""
+    """Describes how and why a worker process stopped taking part in a job."""
 
     how: Literal["died", "finished", "left", "evicted"]
-    """died: unexpectedly; finished: the loop is done; left: as asked; evicted: found dead, may still run."""
+    """The worker died unexpectedly, finished its loop, left on request, or was evicted and may still be running."""
     evidence: Evidence
     node: str = ""
-    code: int | None = None  # exit status once the process was reaped
-    complete: bool = False  # finished without having been asked to leave: the run's last step is applied
+    code: int | None = None  # Exit status, once the process has been reaped.
+    complete: bool = False  # Whether the worker finished after applying the run's last step.
     step: int = -1
     state_hash: str = ""
-    generation: int = 0  # in which it finished; 0 for every other ending
+    generation: int = 0  # Generation in which the worker finished; 0 if it did not finish.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failure:
-    """Something that went wrong by itself, in log order: what the root cause of a failed run is looked up in."""
+    """An unexpected worker failure. The root cause of a failed run is chosen from these."""
 
     worker: str
     incarnation: int
-    text: str  # last line of the traceback, or how the process ended
-    step: int  # step it worked on, or the job's steps so far where unknown
+    text: str  # Last line of the traceback, or a description of the exit.
+    step: int  # The step in progress, or the number of committed steps if that is unknown.
     cause: Literal["exception", "exit", "crash", "external"]
     """The script raised, exited with an error code, crashed or ran out of memory, or was terminated from outside."""
     error_type: str = ""  # The name of the exception's class.
     usage_error: bool = False  # reknit rejected the script.
     registered: bool = False
     log: str = ""
-    committed: int = 0  # the job's committed steps at that moment
-    at: float = 0.0  # the log's time
-    leased: bool = False  # it worked on a leased shard: that is tried elsewhere, and the shards service counts it
+    committed: int = 0  # Number of committed steps at the time of the failure.
+    at: float = 0.0  # Time of the failure, on the broker's clock.
+    leased: bool = False  # Whether the worker was processing a leased shard. The shards service handles such failures.
 
 
 @dataclasses.dataclass(frozen=True)
 class LogState:
-    """What the log says about the present run of the job.
+    """The state of a job's current run, derived from the event log.
 
-    What follows from it is worked out once: ten times a second a thousand workers are looked at, and it seldom changes.
+    Derived properties are cached, because they rarely change but are read on every tick for every worker.
     """
 
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
     attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used outside ring mode.
     over: JobFinished | None = None
-    terms: Terms | None = None  # of the first worker that was let in; all others are compared with it
+    terms: Terms | None = None  # Run configuration of the first accepted worker, which all others must match.
     content: Content = dataclasses.field(default_factory=Content)
-    """What the dataset held in the run that this one goes on from, as far as it was told."""
+    """Dataset fingerprint of the run that this run resumes, if known."""
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
     started: Mapping[str, Started] = dataclasses.field(default_factory=dict)
-    leasing: frozenset[WorkerIncarnation] = frozenset()  # who takes leased shards
+    leasing: frozenset[WorkerIncarnation] = frozenset()  # Workers that are processing leased shards.
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
     endings: Mapping[WorkerIncarnation, Ending] = dataclasses.field(default_factory=dict)
     refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(
         default_factory=dict
-    )  # lives that must not be let in, and why
-    refused: frozenset[WorkerIncarnation] = frozenset()  # those that were told so
+    )  # Incarnations to reject, each with the reason.
+    refused: frozenset[WorkerIncarnation] = frozenset()  # Incarnations whose rejection has been published.
     inexact: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    """Lives that were let in although their arithmetic differs, and in what."""
-    inexact_told: frozenset[WorkerIncarnation] = frozenset()  # those of which the job was told
-    generation: int = 0  # of the newest world of the job, in this run or an earlier one
-    world: WorldChanged | None = None  # the newest world of this run
-    at_work: int = 0
-    """Oldest generation whose ring may still be at work: planned worlds wait for the end of a step in an older one."""
-    world_seq: int = 0  # stream sequence of the job's newest `world.changed`, what the next one is compared with
-    knit: bool = False  # the members of the newest world, or some of them, have been linked: somebody has state
-    breaks: tuple[RingBroken, ...] = ()  # reports of the present generation, in log order
+    """The workers that were accepted although their numerical settings or data differ, each with the difference."""
+    inexact_announced: frozenset[WorkerIncarnation] = frozenset()  # Those for which `job.inexact` was published.
+    generation: int = 0  # The job's latest generation, which may belong to an earlier run.
+    world: WorldChanged | None = None  # The latest membership of this run.
+    oldest_running_generation: int = 0
+    """The oldest membership generation that workers may still use, since graceful changes wait for the step to end."""
+    world_seq: int = 0  # Stream sequence of the latest `world.changed`, for compare-and-set.
+    has_ring: bool = False  # Whether some current members have formed a ring, and thus hold the training state.
+    breaks: tuple[RingBroken, ...] = ()  # Broken-link reports of the current generation, in log order.
     links: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    """Pair of workers (sorted) -> how often their link broke while both lived."""
+    """Number of link breaks between each sorted pair of live workers."""
     targets: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    """Node -> workers that its agent was last told to keep."""
-    targets_seq: int = 0  # stream sequence of the job's newest `world.targets`, what the next one is compared with
-    relinks: int = 0  # generations of unchanged members in a row, without a step committed between
+    """The latest published number of workers for each node."""
+    targets_seq: int = 0  # Stream sequence of the latest `world.targets`, for compare-and-set.
+    relinks: int = 0  # Consecutive generations with the same members and no committed step.
     linkage: LinkHistory = dataclasses.field(default_factory=LinkHistory)
-    """What they have told of the links between the members."""
-    apart: frozenset[str] = frozenset()
-    """Workers that were put out because the ring was split, and have committed no step in a ring since."""
-    committed: int = 0  # steps committed, the restored ones included
-    base: int = 0  # step that the run began with: 0, or that of the checkpoint it was restored from
-    began: bool = False  # A step was committed in this run
+    """The connections between workers that succeeded or failed during the latest attempts to rebuild the ring."""
+    partitioned: frozenset[str] = frozenset()
+    """Workers that were evicted in a network partition and have not committed a step since."""
+    committed: int = 0  # Number of committed steps, including restored steps.
+    base: int = 0  # The step at which the run started: 0, or the step of the restored checkpoint.
+    has_committed: bool = False  # Whether this run has committed a step.
     restarts: int = 0
     failures: tuple[Failure, ...] = ()
     scaled: int | None = None
     hosts: tuple[ListedHost, ...] = ()
-    """Hosts that shall take part, as a script or file said last; () if nobody lists them."""
-    drains: frozenset[str] = frozenset()  # nodes and workers that were asked to leave
-    foreseen: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
-    """Alert's incident -> the alert, of those that name a remedy, are not over, and about which nothing was done."""
+    """The latest host list; empty if the job does not use one."""
+    drains: frozenset[str] = frozenset()  # Nodes and workers that were asked to leave.
+    pending_remediations: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
+    """The active alerts, by incident ID, whose corrective action (such as a drain) has not been applied yet."""
     replacing: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    """Worker -> its incarnation that leaves once another worker has taken its place."""
-    helped_at: float = 0.0  # the log's time when something was done about what was foreseen last
-    scaled_for: str = ""  # alert that the newest scaling followed from; empty: a person asked for it
-    scale_seq: int = 0  # stream sequence of the job's newest `job.scaled`, what the next one is compared with
-    drain_seq: int = 0  # stream sequence of the job's newest `job.drain`, what the next one is compared with
-    stop: JobStopAsked | None = None
+    """The incarnation of each worker that will leave once its replacement has joined."""
+    remediated_at: float = 0.0  # Time of the latest remediation, on the broker's clock.
+    scaled_for: str = ""  # The alert that caused the latest scale request; empty if a user made it.
+    scale_seq: int = 0  # Stream sequence of the latest `job.scaled`, for compare-and-set.
+    drain_seq: int = 0  # Stream sequence of the latest `job.drain`, for compare-and-set.
+    stop: JobStopRequested | None = None
     clock: float = 0.0
-    """Newest time of the log that was seen, seconds since the epoch by the broker's clock; it never goes back."""
+    """The highest broker timestamp seen so far, in seconds since the epoch."""
     dampers: Mapping[str, Damper] = dataclasses.field(default_factory=dict)
-    """Node -> what it has cost so far by coming and going, and by failing."""
-    kept_told: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
-    """(node, kind) -> until when it was said to be kept out."""
+    """The history of rejoins and worker failures of each node."""
+    announced_quarantines: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
+    """The published end time of the quarantine for each (node, kind)."""
 
     @property
     def run(self) -> str:
-        """Id of the present run, empty before the first."""
+        """The ID of the current run; empty before the first run."""
         return self.spec.run if self.spec else ""
 
     @property
     def open(self) -> bool:
-        """True while a run is submitted and not over."""
+        """Whether a run has been submitted and has not ended."""
         return lifecycle.is_open(self.run, over=self.over is not None)
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """Members of the newest world of this run."""
+        """The workers that currently take part in the run, in ring order."""
         return self.world.members if self.world else ()
 
     @property
-    def most_active(self) -> int:
-        """How many active workers there may be."""
+    def max_active(self) -> int:
+        """The maximum number of active workers."""
         if self.scaled is not None:
             return self.scaled
         return self.spec.max_nodes * self.spec.nproc_per_node if self.spec else 0
 
     def ending(self, member: Member | Worker | Started) -> Ending | None:
-        """How this life of a worker ended, None while it goes on."""
+        """Return how a worker process stopped taking part in the job, or ``None`` if it has not."""
         return self.endings.get((member.worker, member.incarnation))
 
     @functools.cached_property
-    def lives(self) -> frozenset[WorkerIncarnation]:
-        """Lives of the members."""
+    def member_keys(self) -> frozenset[WorkerIncarnation]:
+        """The (worker ID, incarnation number) pairs of the workers that currently take part in the run."""
         return frozenset((m.worker, m.incarnation) for m in self.members)
 
     @functools.cached_property
     def living(self) -> dict[WorkerIncarnation, str]:
-        """Lives that were let in or forked and have not ended -> their nodes."""
-        known = {w.life: w.node for w in self.workers.values()}
+        """Maps each worker process that has started and has not terminated or been evicted to the name of its node."""
+        known = {w.key: w.node for w in self.workers.values()}
         known |= {(s.worker, s.incarnation): s.node for s in self.started.values()}
-        return {life: node for life, node in known.items() if life not in self.endings}
+        return {process: node for process, node in known.items() if process not in self.endings}
 
     def has_left(self, name: str) -> bool:
-        """True if the agent of this node is known to be gone."""
+        """Return whether a node's agent has left or was declared lost."""
         node = self.nodes.get(name)
         return node is not None and node.left
 
     def is_leaving(self, member: Member) -> bool:
-        """True if the worker, or its node, was asked to leave."""
+        """Return whether the member or its node is leaving or being drained."""
         worker = self.workers.get(member.worker)
-        mine = worker is not None and worker.incarnation == member.incarnation and worker.leaving
+        is_leaving = worker is not None and worker.incarnation == member.incarnation and worker.leaving
         node = self.nodes.get(member.node)
-        return mine or member.worker in self.drains or (node is not None and node.draining)
+        return is_leaving or member.worker in self.drains or (node is not None and node.draining)
 
-    def teaches(self, gone: Collection[str] = ()) -> bool:
-        """True if a ring runs and somebody who has the state stays in it, so that a newcomer can learn beside it."""
-        if not self.knit or self.world is None or self.world.status != "running":
+    def has_state_source(self, gone: Collection[str] = ()) -> bool:
+        """Return whether training is running and a worker outside `gone` can send its state to joining workers."""
+        if not self.has_ring or self.world is None or self.world.status != "running":
             return False
         known = ((m, self.workers.get(m.worker)) for m in self.members if m.worker not in gone)
         return any(w is not None and w.current and w.incarnation == m.incarnation for m, w in known)
 
     def completed(self) -> bool:
-        """True once a member has finished with every step applied: from then on the run only ends."""
+        """Return whether any member has finished the last step, after which the run only shuts down."""
         return any(e.complete for e in self.endings.values())
 
     @functools.cached_property
     def waiting(self) -> tuple[Worker, ...]:
-        """Workers that registered and are not in the world, in order of arrival."""
-        inside = self.lives
-        out = [w for w in self.workers.values() if w.life not in self.endings and w.life not in inside]
+        """The workers that have registered but have not been admitted to the job yet, in arrival order."""
+        inside = self.member_keys
+        out = [w for w in self.workers.values() if w.key not in self.endings and w.key not in inside]
         return tuple(sorted(out, key=lambda w: (w.seq, w.worker)))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Check:
-    """A targeted check under way: the worker's address is being dialled."""
+class PendingProbe:
+    """A TCP probe of a worker that is in progress."""
 
     incarnation: int
     at: float
-    urgent: bool  # true after a disconnect: an answer is expected within milliseconds, a decision may wait for it
+    # True after a disconnect, when the result is expected within milliseconds and decisions may wait for it.
+    urgent: bool
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LocalObservations:
-    """What this process sees; all times are its own monotonic seconds."""
+    """Observations of this service instance that are not in the event log. Times are local monotonic seconds."""
 
     streams: Mapping[str, Window] = dataclasses.field(default_factory=dict)
-    """Worker id, or `@` and node id -> its heartbeats."""
-    pulses: Mapping[str, WorkerHeartbeat] = dataclasses.field(default_factory=dict)  # worker -> its newest heartbeat
+    """The recent heartbeat intervals of each worker and agent, keyed by worker ID or `node_key`."""
+    heartbeats: Mapping[str, WorkerHeartbeat] = dataclasses.field(
+        default_factory=dict
+    )  # Latest heartbeat of each worker.
     working: Mapping[str, tuple[int, int, float]] = dataclasses.field(default_factory=dict)
-    """Worker -> (incarnation, step, since when it computes that step)."""
+    """The incarnation, step and start time of each worker's current computation."""
     disconnected: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    """Worker id, or `@` and node id -> when the broker said that its connection ended."""
-    checks: Mapping[str, Check] = dataclasses.field(default_factory=dict)
+    """Time of the broker's disconnect notification, by worker ID or `node_key`."""
+    checks: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
     noticed: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
-    """(source, worker) -> when evidence of the log was heard: `ring` (first report), `frozen`, `unreachable`."""
-    asked: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    """Id of a publication asked for and not heard yet -> when."""
+    """When this service received each report of a broken connection or a frozen or unreachable worker.
+
+    The keys are (evidence source, worker ID) pairs. For broken connections, only the first report counts.
+    """
+    requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    """When each recent event was queued for publishing, by message ID. This prevents duplicate requests."""
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
-    """Node -> node -> round trip in milliseconds, more over a thin line; from the first one's newest heartbeat."""
+    """Latency in milliseconds from each node to other nodes, including a penalty for low bandwidth."""
     reports: Mapping[str, tuple[float, tuple[str, ...] | None]] = dataclasses.field(default_factory=dict)
-    """Node -> when it said last whom it gets no answer from, and whom, None: it is sick; only of who misses some."""
+    """Each node's latest report of unreachable peers, with its time.
+
+    A report of ``None`` means the node is isolated.
+    """
     stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(default_factory=dict)
-    """Node -> its stalled ranks, from its latest heartbeat (restart mode)."""
-    heard: float = 0.0  # last heartbeat of anybody
+    """The stalled ranks of each node, from its latest heartbeat (restart mode)."""
+    last_heartbeat: float = 0.0  # Time of the latest heartbeat from any sender.
     world_at: float = -1e9
     breaks_since: float | None = None
     joins_since: float | None = None
-    ready_since: float | None = None  # since when the minimum of nodes is there, while no ring exists
-    ringless_since: float | None = None  # since when the run is without a ring
-    gone: frozenset[str] = frozenset()  # members of the present world that are known to be gone
+    ready_since: float | None = None  # Since when there has been a quorum but no ring.
+    no_ring_since: float | None = None  # Since when there has been no ring.
+    gone: frozenset[str] = frozenset()  # Current members that are known to have died or left.
     gone_since: float = 0.0
     gone_changed: float = 0.0
     stop_since: float | None = None
-    ahead: float = 0.0  # the broker's clock less ours: what turns a time of the log into one of ours
-    comes: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Worker that registered and is in no running world yet -> traceparent of its coming."""
+    ahead: float = 0.0  # Offset of the broker's clock from the local monotonic clock, in seconds.
+    join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """The traceparent of each registered worker that has not joined a running ring yet."""
     since: float = 0.0
-    """When the first word was said of what makes the next world, by the speaker's clock; 0: nothing was."""
+    """Timestamp of the first event that leads to the next membership change, for tracing; 0 if there is none."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class View:
-    """State of one job: the record, the sight, and who we are."""
+class MembershipState:
+    """The membership service's complete state for one job."""
 
     job: str
-    proposer: str  # unique name of this process, part of the ids of the worlds it proposes
-    record: LogState = dataclasses.field(default_factory=LogState)
-    sight: LocalObservations = dataclasses.field(default_factory=LocalObservations)
-    pending_heartbeats: tuple[tuple[AnyPulse, float], ...] = ()
-    """Heartbeats and their times of receipt. They are applied to `sight` before any other input is handled."""
+    proposer: str  # Unique name of this service instance, which is included in the IDs of its proposals.
+    log_state: LogState = dataclasses.field(default_factory=LogState)
+    local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
+    pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
+    """Heartbeats and their times of receipt. They are applied to `local` before any other input is handled."""
 
 
 def node_key(node: str) -> str:
-    """Key of an agent's stream in `LocalObservations`; `@` cannot begin a worker's name."""
+    """Return the key of a node's agent in `LocalObservations`. Worker IDs cannot start with `@`."""
     return f"@{node}"
 
 
@@ -435,39 +446,41 @@ V = TypeVar("V")
 
 
 def put(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
-    """Return the mapping with one entry more or changed."""
+    """Return a copy of the mapping with one entry added or replaced."""
     return {**mapping, key: value}
 
 
-def end_incarnation(record: LogState, life: WorkerIncarnation, ending: Ending) -> LogState:
-    """Return the record with one life ended."""
-    return dataclasses.replace(record, endings=put(record.endings, life, ending))
+def end_incarnation(log_state: LogState, process: WorkerIncarnation, ending: Ending) -> LogState:
+    """Return a copy of the membership state in which a worker process is marked as dead, finished, left or evicted."""
+    return dataclasses.replace(log_state, endings=put(log_state.endings, process, ending))
 
 
-def live_worker(record: LogState, worker: str, incarnation: int) -> Worker | None:
-    """Return the registered worker if this very life goes on."""
-    known = record.workers.get(worker)
-    if known is None or known.incarnation != incarnation or known.life in record.endings:
+def live_worker(log_state: LogState, worker: str, incarnation: int) -> Worker | None:
+    """Return the registered worker if the given incarnation is still alive, or ``None``."""
+    known = log_state.workers.get(worker)
+    if known is None or known.incarnation != incarnation or known.key in log_state.endings:
         return None
     return known
 
 
-def update_worker(record: LogState, worker: Worker, **changes: Any) -> LogState:
-    """Return the record with one worker changed."""
+def update_worker(log_state: LogState, worker: Worker, **changes: Any) -> LogState:
+    """Return a copy of the membership state with the given fields of one worker replaced."""
     changed = dataclasses.replace(worker, **changes)
-    return dataclasses.replace(record, workers=put(record.workers, worker.worker, changed))
+    return dataclasses.replace(log_state, workers=put(log_state.workers, worker.worker, changed))
 
 
-def mark_node_found(record: LogState, name: str) -> LogState:
-    """A process of the node speaks: if its agent was held for gone, it was only cut off."""
-    node = record.nodes.get(name)
+def mark_node_found(log_state: LogState, name: str) -> LogState:
+    """Mark a lost node as present again, because one of its processes has published an event."""
+    node = log_state.nodes.get(name)
     if node is None or not node.lost:
-        return record
-    return dataclasses.replace(record, nodes=put(record.nodes, name, dataclasses.replace(node, left=False, lost=False)))
+        return log_state
+    return dataclasses.replace(
+        log_state, nodes=put(log_state.nodes, name, dataclasses.replace(node, left=False, lost=False))
+    )
 
 
-def links_with_this_break(record: LogState) -> dict[tuple[str, str], int]:
-    """How often each link broke while both ends lived, the present break included."""
-    first = record.breaks[0]
+def links_with_this_break(log_state: LogState) -> dict[tuple[str, str], int]:
+    """Return how often the connection between each pair of workers has broken, including the current failure."""
+    first = log_state.breaks[0]
     low, high = sorted((first.worker, first.peer))
-    return {**record.links, (low, high): record.links.get((low, high), 0) + 1}
+    return {**log_state.links, (low, high): log_state.links.get((low, high), 0) + 1}

@@ -1,8 +1,8 @@
 """Orders nodes by location and latency, so that the ring crosses each host, rack and zone boundary only once.
 
-What a node says of its place (`--label rack=r7`) counts before what agents measure: a rack shares a switch whatever a
-few pings say. Round trips put in order what the labels leave open. They are rounded up to ½, 1, 2, 4 … ms: less than a
-factor of two is chance, and no reason to leave the order of the names.
+Location labels such as `--label rack=r7` take precedence. Measured round-trip times decide the order where the labels
+do not. They are rounded up to 0.5, 1, 2, 4, ... ms, because smaller differences are noise and do not justify deviating
+from the order by name.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ from collections.abc import Iterable, Mapping, Sequence
 from .state import LocalObservations, LogState, Node
 
 LEVELS = ("region", "zone", "rack")
-"""Labels that say where a node stands, from wide to narrow. Nodes without one of them stand together."""
-LEAST_MS = 0.5  # round trips below this are as good as each other
+"""The labels that describe a node's location, from coarse to fine. Nodes that lack a label are grouped together."""
+MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal.
 
-Place = tuple[str, ...]  # A node's place from wide to narrow: its labels of `LEVELS`, its host, its name
+Place = tuple[str, ...]  # A node's location from coarse to fine: its `LEVELS` labels, host and name.
 
 
 @functools.lru_cache(maxsize=1 << 16)
 def natural(name: str) -> tuple[tuple[int, int, str], ...]:
-    """Sort key that puts n2 before n10."""
+    """Return a natural sort key, which orders n2 before n10."""
     parts = re.findall(r"\d+|\D+", name)
     return tuple((0, int(p), "") if p.isdigit() else (1, 0, p) for p in parts)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Topology:
-    """What is known of the nodes."""
+    """The locations of a job's nodes and the latencies between them."""
 
-    # by name; one that is missing stands without labels on a host of its own.
+    # Nodes by name. An unknown node is treated as having no labels and a host of its own.
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    # node -> node -> round trip in milliseconds, as the first one measured it.
+    # Round-trip time in milliseconds, by measuring node and then by target node.
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
 
     def place(self, node: str) -> Place:
-        """Return where a node stands."""
+        """Return a node's location as a tuple of its region, zone, rack, host and name."""
         known = self.nodes.get(node) or Node(node, 0)
         return (*(known.labels.get(level, "") for level in LEVELS), known.host or node, node)
 
     def nearness(self, node: str, other: str) -> int:
-        """Return how many levels two nodes share, counted from the widest; that of a node to itself is the greatest."""
+        """Return the number of location levels that two nodes share, starting from the coarsest."""
         shared = 0
         for a, b in zip(self.place(node), self.place(other), strict=True):
             if a != b:
@@ -55,7 +55,7 @@ class Topology:
         return shared
 
     def order(self, nodes: Iterable[str]) -> list[str]:
-        """Put nodes in ring order: each rack, host, … in one piece, what is near by measure side by side."""
+        """Return nodes in ring order, keeping each zone, rack and host contiguous and low-latency groups adjacent."""
         return self._arranged(sorted(set(nodes), key=natural), 0, closed=True)
 
     def _arranged(self, nodes: list[str], level: int, *, closed: bool) -> list[str]:
@@ -64,62 +64,63 @@ class Topology:
         parts: dict[str, list[str]] = {}
         for node in nodes:
             parts.setdefault(self.place(node)[level], []).append(node)
-        pieces = list(parts.values())
-        if len(pieces) == 1:
+        groups = list(parts.values())
+        if len(groups) == 1:
             return self._arranged(nodes, level + 1, closed=closed)
-        chain = _chain(len(pieces), self._apart(pieces), closed=closed)
-        return [node for i in chain for node in self._arranged(pieces[i], level + 1, closed=False)]
+        chain = _chain(len(groups), self._latencies(groups), closed=closed)
+        return [node for i in chain for node in self._arranged(groups[i], level + 1, closed=False)]
 
-    def _apart(self, pieces: Sequence[Sequence[str]]) -> dict[tuple[int, int], float]:
-        """Pairs of pieces, lower number first -> least round trip between their nodes, where one was measured."""
-        piece_of = {node: i for i, nodes in enumerate(pieces) for node in nodes}
-        apart: dict[tuple[int, int], float] = {}
-        for node, i in piece_of.items():
+    def _latencies(self, groups: Sequence[Sequence[str]]) -> dict[tuple[int, int], float]:
+        """Return the lowest measured round-trip time between each pair of groups, keyed by their sorted indices."""
+        group_of = {node: i for i, nodes in enumerate(groups) for node in nodes}
+        latencies: dict[tuple[int, int], float] = {}
+        for node, i in group_of.items():
             for other, ms in self.rtt.get(node, {}).items():
-                j = piece_of.get(other, i)
+                j = group_of.get(other, i)
                 if j != i and 0 <= ms < math.inf:
                     pair = (min(i, j), max(i, j))
-                    apart[pair] = min(rounded(ms), apart.get(pair, math.inf))
-        return apart
+                    latencies[pair] = min(rounded(ms), latencies.get(pair, math.inf))
+        return latencies
 
 
 def rounded(ms: float) -> float:
-    """Round milliseconds up to ½, 1, 2, 4, …."""
-    return LEAST_MS * 2.0 ** max(0, math.ceil(math.log2(ms / LEAST_MS))) if ms > LEAST_MS else LEAST_MS
+    """Round a latency in milliseconds up to 0.5, 1, 2, 4 and so on, so that measurement noise is ignored."""
+    return MIN_RTT_MS * 2.0 ** max(0, math.ceil(math.log2(ms / MIN_RTT_MS))) if ms > MIN_RTT_MS else MIN_RTT_MS
 
 
-def _chain(count: int, apart: Mapping[tuple[int, int], float], *, closed: bool) -> list[int]:
-    """Put pieces in an order with short links: always on to the nearest, unless their own order is as short.
+def _chain(count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool) -> list[int]:
+    """Order groups of nodes to minimize the latency between neighbors, using the nearest-neighbor heuristic.
 
-    A pair that is missing in `apart` counts as the median of the others; `closed`: the last is linked to the first.
+    The original order is kept if its total latency is no higher. A pair that is missing from `latencies` gets the
+    median latency. If `closed`, the last group connects to the first.
     """
-    own = list(range(count))
-    if not apart:
-        return own
-    usual = statistics.median(apart.values())
+    original = list(range(count))
+    if not latencies:
+        return original
+    default = statistics.median(latencies.values())
 
-    def far(i: int, j: int) -> float:
-        return apart.get((min(i, j), max(i, j)), usual)
+    def latency(i: int, j: int) -> float:
+        return latencies.get((min(i, j), max(i, j)), default)
 
     def length(order: Sequence[int]) -> float:
         links = zip(order, [*order[1:], order[0]] if closed else order[1:], strict=False)
-        return sum(far(i, j) for i, j in links)
+        return sum(latency(i, j) for i, j in links)
 
-    chain, left = [0], own[1:]
+    chain, left = [0], original[1:]
     while left:
         here = chain[-1]
-        nearest = min(left, key=lambda j: (far(here, j), j))
+        nearest = min(left, key=lambda j: (latency(here, j), j))
         left.remove(nearest)
         chain.append(nearest)
-    if closed and count > 3:  # what is left to the end may be the worst link of all: one 2-opt move avoids it
+    if closed and count > 3:  # The closing link may be the worst of all, which one 2-opt move can fix.
         first, last = chain[0], chain[-1]
-        cost = [far(a, last) + far(b, first) - far(a, b) for a, b in itertools.pairwise(chain[1:-1])]
-        if min(cost) < far(last, first):
+        cost = [latency(a, last) + latency(b, first) - latency(a, b) for a, b in itertools.pairwise(chain[1:-1])]
+        if min(cost) < latency(last, first):
             cut = cost.index(min(cost)) + 2
             chain[cut:] = reversed(chain[cut:])
-    return chain if length(chain) < length(own) else own
+    return chain if length(chain) < length(original) else original
 
 
-def of(record: LogState, sight: LocalObservations | None = None) -> Topology:
-    """Return what is known of the nodes; without `sight` only what is on the log, the same for every reader of it."""
-    return Topology(record.nodes, sight.rtt if sight is not None else {})
+def of(log_state: LogState, local: LocalObservations | None = None) -> Topology:
+    """Return the locations of a job's nodes, including the measured latencies between them if `local` is given."""
+    return Topology(log_state.nodes, local.rtt if local is not None else {})

@@ -1,4 +1,4 @@
-"""Chooses the trace of a membership change: that of the join that it completes, or a new one."""
+"""Assigns each membership change to a distributed trace: either that of a joining worker, or a new trace."""
 
 from __future__ import annotations
 
@@ -22,54 +22,60 @@ from reknit.service_runner.reducer_types import TraceStart
 
 from .state import LocalObservations, LogState
 
-LEAD = 0.001  # seconds between noticing something and saying it: what noticed it first still lies within its trace
-PASSED = 10.0  # seconds after which the first word was of something that has passed: a worker that stood still goes on
+START_MARGIN = 0.001  # Seconds by which a trace starts before its first event, so that it includes the detection.
+STALE_AFTER = 10.0  # Seconds after which an event that caused no membership change no longer starts the next trace.
 
 
-def note(record: LogState, sight: LocalObservations, event: Event, trace: str, wall: float) -> LocalObservations:
-    """Note the trace of a worker that comes, and when the first word was said of what makes the next world."""
+def note(log_state: LogState, local: LocalObservations, event: Event, trace: str, wall: float) -> LocalObservations:
+    """Record the trace of a joining worker, or the time of the first event that leads to a membership change."""
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
-        if not trace or sight.comes.get(event.worker) == trace:
-            return sight
-        return dataclasses.replace(sight, comes={**sight.comes, event.worker: trace})
-    if wall and _tells(record, event):
-        return dataclasses.replace(sight, since=wall if wall - sight.since > PASSED else min(sight.since, wall))
-    return sight
+        if not trace or local.join_traces.get(event.worker) == trace:
+            return local
+        return dataclasses.replace(local, join_traces={**local.join_traces, event.worker: trace})
+    if wall and _may_cause_change(log_state, event):
+        return dataclasses.replace(local, since=wall if wall - local.since > STALE_AFTER else min(local.since, wall))
+    return local
 
 
 def of_world(
-    record: LogState, sight: LocalObservations, world: WorldChanged, dead: frozenset[str]
+    log_state: LogState, local: LocalObservations, world: WorldChanged, dead: frozenset[str]
 ) -> tuple[str, TraceStart | None]:
-    """The traceparent of the join that a world completes, or what its own trace begins with; neither: no story."""
-    since = max(sight.since - LEAD, 0.0)
+    """Return the distributed trace to which a membership change belongs.
+
+    The result is a pair: the traceparent of a joining worker's existing trace, or the description of a new trace to
+    start. Both are empty if the change is not traced.
+    """
+    since = max(local.since - START_MARGIN, 0.0)
     if dead.intersection(world.removed):
         return "", TraceStart("worker.died", world.reason, since)
-    if world.apart:
+    if world.partitioned:
         return "", TraceStart("ring.split", world.reason, since)
-    if record.breaks:
+    if log_state.breaks:
         return "", TraceStart("ring.broken", world.reason, since)
     if world.removed:
         return "", TraceStart("worker.left", since=since)
     if world.status != "running":
         return "", None
-    comes = next((trace for member in world.members if (trace := sight.comes.get(member.worker))), "")
-    return comes, None if comes else TraceStart("worker.joined" if world.added else "ring.changed")
+    join_trace = next((trace for member in world.members if (trace := local.join_traces.get(member.worker))), "")
+    return join_trace, None if join_trace else TraceStart("worker.joined" if world.added else "ring.changed")
 
 
-def begun(sight: LocalObservations, world: WorldChanged) -> LocalObservations:
-    """Forget what led to a world: the next one has a trace of its own."""
+def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
+    """Reset the tracing state after a membership change, so that the next change gets its own trace."""
     inside = {m.worker for m in world.members} if world.status == "running" else set()
     return dataclasses.replace(
-        sight, since=0.0, comes={worker: trace for worker, trace in sight.comes.items() if worker not in inside}
+        local,
+        since=0.0,
+        join_traces={worker: trace for worker, trace in local.join_traces.items() if worker not in inside},
     )
 
 
-def _tells(record: LogState, event: Event) -> bool:
-    """True if this may be the first word of the next change; late news of a death that is settled are not."""
+def _may_cause_change(log_state: LogState, event: Event) -> bool:
+    """Return whether an event may lead to the next membership change. Late reports about former members do not."""
     match event:
         case RingBroken():
-            return event in record.breaks
+            return event in log_state.breaks
         case WorkerDying() | WorkerExited() | WorkerFailed() | WorkerLeaving() | WorkerStuck() | WorkerUnreachable():
-            return (event.worker, event.incarnation) in record.lives
+            return (event.worker, event.incarnation) in log_state.member_keys
         case _:
             return isinstance(event, AgentLeft)

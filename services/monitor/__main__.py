@@ -1,4 +1,4 @@
-"""`python -m reknit.services.monitor`."""
+"""Entry point of `python -m reknit.services.monitor`."""
 
 from .app import main
 

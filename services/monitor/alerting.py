@@ -1,8 +1,8 @@
-"""Decides when the findings of the rules are raised and cleared as alerts.
+"""Decides when the problems that the alert rules detect are raised and cleared as alerts.
 
-A finding is raised after it has held for `hold` seconds, and cleared after it has been absent for `release` seconds.
-The release time of a flapping alert grows exponentially, so that it becomes one long incident. When a later variant of
-an active alert is due, the active incident is cleared and a new one is raised.
+A detected problem (a `Finding`) is raised after it has lasted for `hold` seconds, and cleared after it has been absent
+for `release` seconds. The release time of a flapping alert grows exponentially, so that it becomes one long incident.
+When a later variant of an active alert is due, the active incident is cleared and a new one is raised.
 
 The event log alone records which alerts are active. `PendingAlerts` holds only timers, which a restart may reset.
 """
@@ -16,7 +16,7 @@ from typing import Literal
 from msgspec import structs
 
 from reknit.events import Alert
-from reknit.service_runner.reducer_types import Publication, not_on_the_way
+from reknit.service_runner.reducer_types import Publication, not_yet_requested
 from reknit.status.alerts import AlertType
 from reknit.status.status import Key, Status
 
@@ -33,7 +33,7 @@ _PRECEDENCE = {alert: index for index, alert in enumerate(AlertType)}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """A condition that a rule has found to hold now."""
+    """A problem that an alert rule currently detects. It becomes an alert if it lasts for `hold` seconds."""
 
     alert: AlertType
     subject: str  # The name of a worker, a node or the job.
@@ -48,13 +48,13 @@ class Finding:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PendingAlerts:
-    """The timers of the alerts of one job. All times are monotonic seconds."""
+    """The timers that delay raising and clearing the alerts of one job. All times are monotonic seconds."""
 
-    # Since when each current finding has held.
+    # The time at which each current finding was first observed.
     found_since: Mapping[tuple[AlertType, str], float] = dataclasses.field(default_factory=dict)
-    # Since when the condition of an active alert has been absent.
+    # The time at which the condition of each active alert stopped holding.
     absent_since: Mapping[Key, float] = dataclasses.field(default_factory=dict)
-    # The release time of each active alert.
+    # The number of seconds for which the condition of each active alert must be absent before the alert is cleared.
     releases: Mapping[Key, float] = dataclasses.field(default_factory=dict)
     # When each alert was raised within the flap window.
     raised_at: Mapping[Key, tuple[float, ...]] = dataclasses.field(default_factory=dict)
@@ -70,9 +70,10 @@ def alert_id(job: str, alert: Alert) -> str:
 def reconcile(
     pending: PendingAlerts, status: Status, findings: Collection[Finding], evaluated: Collection[AlertType], now: float
 ) -> tuple[PendingAlerts, tuple[Publication, ...]]:
-    """Compare the findings with the active alerts, and return the new timers and the events to publish.
+    """Compare the currently detected problems with the active alerts, and decide which alerts to raise or clear.
 
-    `evaluated` holds the alerts whose rules had enough information. The absence of other alerts does not clear them.
+    Returns the updated timers and the alert events to publish. Only alert types in `evaluated` can be cleared, because
+    the rules of the other types did not have enough data.
     """
     found = {(finding.alert, finding.subject): finding for finding in findings}
     found_since = {pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated}
@@ -105,7 +106,7 @@ def reconcile(
     events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
 
     publications = (Publication(event, alert_id(status.job, event)) for event in events)
-    new, in_flight = not_on_the_way(publications, pending.in_flight, now)
+    new, in_flight = not_yet_requested(publications, pending.in_flight, now)
     for publication in new:
         if isinstance(event := publication.event, Alert) and event.state == "raised":
             raised_at[event.alert, event.subject] = (*raised_at.get((event.alert, event.subject), ()), now)
@@ -113,7 +114,10 @@ def reconcile(
 
 
 def damping(raised_at: tuple[float, ...]) -> float:
-    """Return the minimum release time, in seconds, of an alert that was raised at these times in the flap window."""
+    """Return the seconds by which clearing an alert is delayed, given the times at which it was recently raised.
+
+    The delay grows exponentially, so that a flapping alert is reported as one incident.
+    """
     extra = len(raised_at) - FREE_FLAPS
     return min(FIRST_DAMPING * 2.0 ** (extra - 1), MAX_DAMPING) if extra > 0 else 0.0
 

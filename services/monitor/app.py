@@ -1,4 +1,4 @@
-"""The process: the reducer on the bus, the sinks of its alerts, the status answer and the page."""
+"""The monitor process, which runs the reducer, sends notifications, and serves status requests and the dashboard."""
 
 from __future__ import annotations
 
@@ -48,36 +48,41 @@ async def _run() -> None:
     settings = from_environment(MonitorSettings, os.environ)
     notifier = Notifier(recipients(settings))
     provision = Provision(settings)
-    me = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+    instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
 
     async def act(bus: Bus, _job: str, action: Any) -> None:
         if isinstance(action, Wanted):
-            provision.begin(bus, action)
+            provision.request(bus, action)
         else:
             assert isinstance(action, Notification)
-            notifier.tell(action)
+            notifier.notify(action)
 
     @contextlib.asynccontextmanager
     async def beside(bus: Bus, runner: Runner[View]) -> AsyncIterator[None]:
-        await bus.serve("monitor", "status", _status_answer(runner))
+        await bus.serve("monitor", "status", _status_handler(runner))
 
-        def raised() -> Iterator[Notification]:
+        def active_alerts() -> Iterator[Notification]:
             for status in statuses(runner).values():
                 yield from notification.active_notifications(status, time.monotonic() + bus.ahead)
 
-        others = ProcessStatsPoller()
-        figures = MetricsCollector(lambda: runner.states, time.monotonic, others, notifier.senders)
-        async with notifier.sending(raised), provision.tasks, Tasks() as tasks, _page(bus, runner, figures, settings):
-            tasks.start(others.ask_on(bus))
+        poller = ProcessStatsPoller()
+        collector = MetricsCollector(lambda: runner.states, time.monotonic, poller, notifier.senders)
+        async with (
+            notifier.sending(active_alerts),
+            provision.tasks,
+            Tasks() as tasks,
+            _dashboard(bus, runner, collector, settings),
+        ):
+            tasks.start(poller.run(bus))
             yield
 
     service = Service(
         name="monitor",
-        about="raises alerts; serves the page, metrics and the state of jobs",
-        initial=lambda job: View(Status(job), provides=bool(provision), me=me),
+        about="raises alerts and serves the dashboard, metrics and job status",
+        initial=lambda job: View(Status(job), has_provider=bool(provision), instance_id=instance_id),
         decide=decide,
         tick=0.25,
-        pulses=True,
+        heartbeats=True,
         act=act,
         beside=beside,
         span="alert",
@@ -86,39 +91,39 @@ async def _run() -> None:
 
 
 def statuses(runner: Runner[View]) -> dict[str, Status]:
-    """Return the present status of each job."""
+    """Return the current status of each job."""
     return {job: view.status for job, view in runner.states.items()}
 
 
-def _status_answer(runner: Runner[View]) -> Any:
-    async def answer(question: bytes) -> bytes:
-        job = question.decode()
+def _status_handler(runner: Runner[View]) -> Any:
+    async def handle(request: bytes) -> bytes:
+        job = request.decode()
         if not runner.ready:
-            raise UsageError("the monitor is still reading the log", hint="ask again in a moment")
+            raise UsageError("the monitor is still replaying the event log", hint="try again in a moment")
         status = statuses(runner).get(job)
         if status is None:
             return json.dumps({"job": job, "state": "unknown", "known": sorted(runner.states)}).encode()
         return json.dumps(report(status, time.monotonic())).encode()
 
-    return answer
+    return handle
 
 
-# -- the page ----------------------------------------------------------------------------------------------------------
+# ------------------------------------------------------------------------------------------------------------ Dashboard
 
 
 def _token(file: str) -> str:
-    """Return the token for actions; without one the page only shows, and alerts go on."""
+    """Load the dashboard's access token. On failure, return an empty string, which makes the dashboard read-only."""
     try:
         return token_from(file)
     except UsageError as error:
-        _log.error("the page only shows", reason=str(error), hint=error.hint)
+        _log.error("dashboard is read-only: failed to load the access token", reason=str(error), hint=error.hint)
         return ""
 
 
-def _page(
-    bus: Bus, runner: Runner[View], figures: MetricsCollector, settings: MonitorSettings
+def _dashboard(
+    bus: Bus, runner: Runner[View], collector: MetricsCollector, settings: MonitorSettings
 ) -> AbstractAsyncContextManager[None]:
-    """Serve the page, the metrics and the probes while inside."""
+    """Return a context manager that serves the dashboard, the Prometheus metrics and the health probes."""
     jobs = Jobs(
         views=lambda: runner.states,
         clock=time.monotonic,
@@ -128,7 +133,7 @@ def _page(
         secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
 
-    def listens(address: str, port: int) -> None:
+    def on_listening(address: str, port: int) -> None:
         runner.about.update(http=address, port=port, token_file=settings.monitor_token_file)
 
-    return serving(application(jobs, figures, lambda: runner.ready and bus.connected), settings, listens)
+    return serving(application(jobs, collector, lambda: runner.ready and bus.connected), settings, on_listening)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from reknit.config.scaling_goal import Goal, parse
-from reknit.events import NodesAsked
+from reknit.events import NodesRequested
 from reknit.runtime.formatting import counted
 from reknit.service_runner.reducer_types import Publication
 from reknit.status.alerts import AlertType
@@ -17,18 +17,18 @@ from .rules.rule import Rule
 from .scaling_policy import MANUAL_OVERRIDE_SECONDS, Bounds, choose
 from .state import View
 
-STEADY = 20.0  # seconds after a change of the world in which nothing is measured
-UP = 30.0  # seconds for which more workers must be worth it
-DOWN = 300.0  # ... and fewer
-NODES_AGAIN = 300.0  # seconds after which nodes that have not come are asked for once more
-GIVE_BACK = 60.0  # seconds after any question for nodes in which none is given back
-A_WORKER = 1.25  # times the memory of the largest worker that another one may take
+SETTLE_SECONDS = 20.0  # Seconds after a membership change during which step times are not measured.
+SCALE_UP_DELAY = 30.0  # Seconds for which more workers must be better before scaling up is recommended.
+SCALE_DOWN_DELAY = 300.0  # Seconds for which fewer workers must be better before scaling down is recommended.
+NODE_REQUEST_RETRY = 300.0  # Seconds after which a request for nodes is repeated if it has not been met.
+NODE_RELEASE_DELAY = 60.0  # Seconds after a request for nodes during which no node is released.
+MEMORY_HEADROOM = 1.25  # Memory needed for a new worker, as a multiple of the largest worker's memory.
 
 
 def is_steady(view: View, now: float) -> bool:
-    """True if the ring has been at work for a while with nobody on the way in or out: what is heard can be compared."""
+    """Return whether no worker has joined or left recently, so that measured step times are comparable."""
     status = view.status
-    if status.world is None or status.world.status != "running" or now - status.changed < STEADY:
+    if status.world is None or status.world.status != "running" or now - status.changed < SETTLE_SECONDS:
         return False
     members = status.members
     if any(w.state == "leaving" or not w.current for w in members):
@@ -38,11 +38,11 @@ def is_steady(view: View, now: float) -> bool:
 
 
 def scale(view: View, now: float) -> Iterable[Finding] | None:
-    """Another number of workers would reach the job's goal, or reach it better."""
+    """Recommend a different number of workers if that would better meet the job's `--autoscale` goal."""
     goal, status = goal_of(view), view.status
     if goal is None:
         return ()
-    if not is_steady(view, now) or now + view.ahead - view.scalings.by_hand < MANUAL_OVERRIDE_SECONDS:
+    if not is_steady(view, now) or now + view.ahead - view.scalings.manually_scaled_at < MANUAL_OVERRIDE_SECONDS:
         return None
     bounds = bounds_of(view, goal)
     left = max(status.steps - status.committed, 0)
@@ -51,8 +51,8 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         return ()
     nodes = nodes_for(choice.workers, bounds, view)
     up = choice.workers > bounds.now
-    suggestion = f"the job is scaled to {choice.workers}" if goal.act else f"reknit scale {choice.workers}"
-    more = nodes - len(rooms(view))
+    suggestion = f"scaling the job to {choice.workers} automatically" if goal.act else f"reknit scale {choice.workers}"
+    more = nodes - len(node_capacities(view))
     if more > 0 and not goal.act:
         suggestion += f", with {counted(more, 'more node')}"
     finding = Finding(
@@ -60,7 +60,7 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         f"{choice.workers}-workers",
         choice.reason,
         suggestion,
-        hold=UP if up else DOWN,
+        hold=SCALE_UP_DELAY if up else SCALE_DOWN_DELAY,
         remedy="scale",
         target=str(choice.workers),
     )
@@ -68,82 +68,90 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
 
 
 def goal_of(view: View) -> Goal | None:
-    """Return what the number of workers follows; None: nothing, or the job is a group that starts again each time."""
+    """Return the job's autoscaling goal, or None if it has no goal or does not run in ring mode."""
     spec = view.status.spec
     return parse(spec.autoscale) if spec is not None and spec.autoscale and view.status.mode == "ring" else None
 
 
 def bounds_of(view: View, goal: Goal) -> Bounds:
-    """Return how many workers the nodes have room for, with those that a provider can add."""
-    spec, there = view.status.spec, rooms(view)
+    """Return the possible range of worker counts, including the capacity of nodes that the provider can add."""
+    spec, capacities = view.status.spec, node_capacities(view)
     least = max(goal.least, spec.min_nodes if spec else 1)
-    a_node = max(there.values(), default=1)
-    most = sum(there.values())
-    if view.provides and spec is not None:
-        most += max(spec.max_nodes - len(there), 0) * a_node
-    active = sum(w.pulse is not None and w.pulse.slots > 0 for w in view.status.members)
-    return Bounds(active, least, min(most, goal.most or most), a_node)
+    per_node = max(capacities.values(), default=1)
+    most = sum(capacities.values())
+    if view.has_provider and spec is not None:
+        most += max(spec.max_nodes - len(capacities), 0) * per_node
+    active = sum(w.heartbeat is not None and w.heartbeat.slots > 0 for w in view.status.members)
+    return Bounds(active, least, min(most, goal.most or most), per_node)
 
 
-def rooms(view: View) -> dict[str, int]:
-    """Return how many workers each node has room for, by processors or accelerators, and by memory."""
+def node_capacities(view: View) -> dict[str, int]:
+    """Return how many workers each node can run, limited by its CPUs or accelerators and by its free memory."""
     found = {}
-    largest = max((w.pulse.rss for w in view.status.members if w.pulse is not None), default=0)
+    largest = max((w.heartbeat.rss for w in view.status.members if w.heartbeat is not None), default=0)
     for name, node in view.status.nodes.items():
         if not node.up:
             continue
         inside = sum(w.node == name for w in view.status.members)
-        more = max(node.room - inside, 0)
-        if largest and node.pulse is not None and node.pulse.memory_free:
-            more = min(more, int(node.pulse.memory_free / (A_WORKER * largest)))
+        more = max(node.capacity - inside, 0)
+        if largest and node.heartbeat is not None and node.heartbeat.memory_free:
+            more = min(more, int(node.heartbeat.memory_free / (MEMORY_HEADROOM * largest)))
         found[name] = inside + more
     return found
 
 
 def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
-    """Return how many nodes so many workers need: those that came first stay, more have as much room as the largest."""
-    there = rooms(view)
+    """Return the number of nodes that `workers` workers need.
+
+    Existing nodes are filled in the order in which they joined. New nodes are assumed to match the largest node.
+    """
+    capacities = node_capacities(view)
     left, nodes = workers, 0
-    for name in sorted(there, key=lambda name: (view.status.nodes[name].arrival, name)):
+    for name in sorted(capacities, key=lambda name: (view.status.nodes[name].arrival, name)):
         if left > 0:
-            left, nodes = left - there[name], nodes + 1
-    nodes += -(-max(left, 0) // max(bounds.a_node, 1))
+            left, nodes = left - capacities[name], nodes + 1
+    nodes += -(-max(left, 0) // max(bounds.per_node, 1))
     return max(nodes, view.status.spec.min_nodes if view.status.spec else 1)
 
 
 def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
-    """Ask the provider for as many nodes as the workers need that the job was scaled to; once, whoever asks."""
+    """Return the event that requests nodes from the provider, if automatic scaling needs a different node count.
+
+    The event is published with compare-and-set, so only one of several monitors calls the provider.
+    """
     goal, scaling, spec = goal_of(view), view.scalings, view.status.spec
-    if goal is None or not goal.act or not view.provides or not scaling.wanted or spec is None:
+    if goal is None or not goal.act or not view.has_provider or not scaling.wanted or spec is None:
         return ()
     world = view.status.world
     if view.status.finished is not None or view.status.stopping or (world is not None and world.status == "finished"):
-        return ()  # its nodes leave, and one that is started now would begin the job anew
-    there = len(rooms(view))
-    before = scaling.asked.nodes if scaling.asked is not None else there
-    # while none is there nobody tells for how many workers one has room
-    nodes = min(nodes_for(scaling.wanted, bounds_of(view, goal), view), spec.max_nodes) if there else before
-    late = now + view.ahead - scaling.asked_at > NODES_AGAIN and nodes != there
-    # a node that has just come may have no workers yet
-    fresh = now + view.ahead - scaling.asked_at < GIVE_BACK or not is_steady(view, now)
-    if (nodes == before and not late) or (nodes < there and fresh):
+        return ()  # The nodes are shutting down, and a node that started now would begin a new run.
+    node_count = len(node_capacities(view))
+    before = scaling.asked.nodes if scaling.asked is not None else node_count
+    # Without any node, the capacity of a node is unknown, so keep the previous request.
+    nodes = min(nodes_for(scaling.wanted, bounds_of(view, goal), view), spec.max_nodes) if node_count else before
+    overdue = now + view.ahead - scaling.asked_at > NODE_REQUEST_RETRY and nodes != node_count
+    # A node that has just joined may have no workers yet, and must not be released for that reason.
+    too_early = now + view.ahead - scaling.asked_at < NODE_RELEASE_DELAY or not is_steady(view, now)
+    if (nodes == before and not overdue) or (nodes < node_count and too_early):
         return ()
-    have = f"{there} {'is' if there == 1 else 'are'} there"
-    reason = f"{counted(scaling.wanted, 'worker')} need {counted(nodes, 'node')}, and {have}"
-    event = NodesAsked(run=view.status.run, nodes=nodes, reason=reason, decided_by=view.me)
+    current = f"the job has {node_count}"
+    reason = f"{counted(nodes, 'node')} needed for {counted(scaling.wanted, 'worker')}; {current}"
+    event = NodesRequested(run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id)
     return (
-        Publication(event, f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.me}", expect_last=scaling.asked_seq),
+        Publication(
+            event, f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}", expect_last=scaling.asked_seq
+        ),
     )
 
 
-def asked_of_us(view: View, event: object) -> tuple[Wanted, ...]:
-    """Return what this monitor has to ask its provider for, as it was the one that said so on the log."""
+def provider_requests(view: View, event: object) -> tuple[Wanted, ...]:
+    """Return the request to start or stop nodes if `event` is a `NodesRequested` that this monitor published."""
     spec = view.status.spec
-    if not isinstance(event, NodesAsked) or event.decided_by != view.me or spec is None:
+    if not isinstance(event, NodesRequested) or event.decided_by != view.instance_id or spec is None:
         return ()
     threads = view.status.terms.numerics.get("threads", "") if view.status.terms else ""
     number = int(threads) if threads.isdecimal() else 0
-    return (Wanted(view.job, event.nodes, tuple(sorted(rooms(view))), spec, number),)
+    return (Wanted(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),)
 
 
-RULES = (Rule((AlertType.SCALING_RECOMMENDED,), scale, clears_at_end=True, heartbeat_seconds=STEADY),)
+RULES = (Rule((AlertType.SCALING_RECOMMENDED,), scale, clears_at_end=True, heartbeat_seconds=SETTLE_SECONDS),)

@@ -19,29 +19,29 @@ from reknit.events import (
     WorkerExited,
     WorldChanged,
 )
-from reknit.sampling.sample_order import known_course
-from reknit.sampling.step_time_histogram import MOST, bound, class_of
+from reknit.sampling.sample_order import known_schedule
+from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, class_of
 from reknit.status.status import Status
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Histogram:
-    """How many durations were in each class, and what all took together, in seconds."""
+    """A histogram of durations: the count in each bucket, and the sum of all durations in seconds."""
 
-    counts: tuple[int, ...] = (0,) * (MOST + 1)
+    counts: tuple[int, ...] = (0,) * (LAST_BUCKET + 1)
     seconds: float = 0.0
 
     def observe(self, seconds: float) -> Histogram:
-        """Take in one duration."""
+        """Return the histogram with one more duration, given in seconds."""
         return self.merge({class_of(seconds): 1}, seconds)
 
     def merge(self, counts: Mapping[int, int], seconds: float) -> Histogram:
-        """Take in durations that were counted already: class -> how many; and their sum."""
-        more = {min(max(number, 0), MOST): count for number, count in counts.items()}
+        """Return the histogram with more observations, given as counts by bucket index and their total seconds."""
+        more = {min(max(number, 0), LAST_BUCKET): count for number, count in counts.items()}
         return Histogram(tuple(n + more.get(k, 0) for k, n in enumerate(self.counts)), self.seconds + seconds)
 
     def buckets(self) -> list[tuple[str, float]]:
-        """What Prometheus wants: upper bounds in seconds, each with how many took at most that."""
+        """Return the buckets in Prometheus format, as pairs of an upper bound in seconds and a cumulative count."""
         total, found = 0, []
         for number, count in enumerate(self.counts[:-1]):
             total += count
@@ -54,24 +54,29 @@ K = TypeVar("K")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Totals:
-    """One job."""
+    """The cumulative statistics of one job, which are exported as Prometheus counters and histograms."""
 
-    steps: int = 0  # committed ones, those that were done again after a restore counted each time
+    steps: int = 0  # Committed steps. Steps that are repeated after a restore count again.
     samples: int = 0
-    recomputed: int = 0  # slots
+    recomputed: int = 0  # Slots (micro-batches) that were recomputed after failures.
     step_times: Histogram = dataclasses.field(default_factory=Histogram)
-    # whether the change of the world was planned -> from the notice of it to the next committed step.
+    # Time from detecting a membership change to the next committed step, keyed by whether the change was planned.
     recoveries: Mapping[bool, Histogram] = dataclasses.field(default_factory=dict)
     worlds: Mapping[bool, int] = dataclasses.field(default_factory=dict)
-    exits: Mapping[str, int] = dataclasses.field(default_factory=dict)  # cause -> ends that nobody asked for
-    alerts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)  # (alert, severity) -> raisings
-    saved: Histogram = dataclasses.field(default_factory=Histogram)  # checkpoints, from the request to the manifest
+    exits: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Unexpected worker exits, by cause.
+    # Number of times that each (alert, severity) was raised.
+    alerts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
+    # Time from the request of each checkpoint to its commit.
+    saved: Histogram = dataclasses.field(default_factory=Histogram)
     failed_saves: int = 0
-    saved_at: float = 0.0  # wall time of the newest checkpoint, 0: there is none
+    saved_at: float = 0.0  # Unix time of the latest checkpoint, or 0 if there is none.
     saved_bytes: int = 0
 
-    def see(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - one line a kind
-        """Take in one event, with the status before and after it; what the status ignores is not counted either."""
+    def apply(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - One case per event type.
+        """Return the job's cumulative statistics updated with one event, given the job status before and after it.
+
+        Duplicate and outdated events are not counted.
+        """
         change = dataclasses.replace
         match event:
             case StepsCommitted() if after.committed > before.committed and event.run == after.run:
@@ -83,11 +88,11 @@ class Totals:
             case WorldChanged() if after.world is not before.world and (
                 event.mode == "ring" or _is_restart(event, before)
             ):
-                return change(self, worlds=_one_more(self.worlds, event.planned))
-            case WorkerExited() if not event.expected and _first_word(event, before):
-                return change(self, exits=_one_more(self.exits, _cause(event)))
+                return change(self, worlds=_increment(self.worlds, event.planned))
+            case WorkerExited() if not event.expected and _is_first_exit(event, before):
+                return change(self, exits=_increment(self.exits, _cause(event)))
             case Alert(state="raised") if event.number > before.numbers.get((event.alert, event.subject), 0):
-                return change(self, alerts=_one_more(self.alerts, (event.alert, event.severity)))
+                return change(self, alerts=_increment(self.alerts, (event.alert, event.severity)))
             case CheckpointCommitted():
                 saved = self.saved.observe(event.seconds)
                 return change(self, saved=saved, saved_at=wall, saved_bytes=event.bytes)
@@ -97,18 +102,18 @@ class Totals:
 
     def _committed(self, event: StepsCommitted, before: Status, after: Status) -> Totals:
         first = max(event.first, before.committed)
-        course = known_course(after.terms)
+        schedule = known_schedule(after.terms)
         samples = 0
-        if course is not None:
-            spans = (course.span(step) for step in range(first, event.last + 1))
-            samples = sum(end - begin for begin, end in spans) * (course.micro_batch if course.batches else 1)
-        whole = first == event.first  # else another worker has told of some of them before
+        if schedule is not None:
+            spans = (schedule.span(step) for step in range(first, event.last + 1))
+            samples = sum(end - begin for begin, end in spans) * (schedule.micro_batch if schedule.batches else 1)
+        all_new = first == event.first  # False if another worker has already reported some of these steps.
         return dataclasses.replace(
             self,
             steps=self.steps + event.last + 1 - first,
             samples=self.samples + samples,
             recomputed=self.recomputed + event.computed_again,
-            step_times=self.step_times.merge(event.times, event.seconds) if whole else self.step_times,
+            step_times=self.step_times.merge(event.times, event.seconds) if all_new else self.step_times,
         )
 
 
@@ -116,16 +121,16 @@ def _cause(event: WorkerExited) -> str:
     return "out_of_memory" if event.out_of_memory else "signal" if event.code < 0 or event.signal else "error"
 
 
-def _first_word(event: WorkerExited, before: Status) -> bool:
-    """False if the end of this incarnation was told already."""
+def _is_first_exit(event: WorkerExited, before: Status) -> bool:
+    """Return whether this is the first exit event of a worker process, as opposed to a duplicate."""
     known = before.workers.get(event.worker)
     return known is None or event.incarnation > known.incarnation or known.exit is None
 
 
 def _is_restart(world: WorldChanged, before: Status) -> bool:
-    """Return whether a world of restart mode starts an attempt other than the first."""
+    """Return whether a membership change in restart mode restarts the ranks, as opposed to first starting them."""
     return world.status == "running" and any(earlier.status == "running" for earlier in before.worlds)
 
 
-def _one_more(counts: Mapping[K, int], key: K) -> dict[K, int]:
+def _increment(counts: Mapping[K, int], key: K) -> dict[K, int]:
     return {**counts, key: counts.get(key, 0) + 1}

@@ -1,10 +1,10 @@
-"""The reducer: an input and the view before it give the view after it, and the alerts to raise and clear."""
+"""The monitor's reducer, which updates the state of a job and decides which alerts to raise and clear."""
 
 from __future__ import annotations
 
 import dataclasses
 
-from reknit.events import Alert, Event, Pulse
+from reknit.events import Alert, Event, Heartbeat
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.status.alerts import AlertType, silenced_until
 
@@ -14,80 +14,97 @@ from .notifications import notification
 from .notifications.notification import Notification
 from .rules import RULES
 from .rules.stragglers import slowness
-from .state import View, up_to_date, with_event, with_pulse
+from .state import View, up_to_date, with_event, with_heartbeat
 
-CLOCK_MOVED = 0.05  # seconds by which the broker's clock must differ from what we know of it until that is corrected
+CLOCK_TOLERANCE = 0.05  # Seconds by which the estimated offset of the broker's clock must be wrong to be corrected.
 ALL_RULES = (*RULES, *autoscaler.RULES)
-LOOK_EVERY = 0.5
-MANY = 64  # workers from which on events that come together are looked at together: a large world begins with thousands
-BURST = 0.1  # seconds that one of them waits then
-AFTER_THE_END = 10.0  # seconds between two looks at the rules when only time goes on, while a run goes on and after it
+EVALUATION_INTERVAL = 0.5
+# With at least this many workers, bursts of events are evaluated together. A large job starts with thousands.
+LARGE_JOB_WORKERS = 64
+BATCH_SECONDS = 0.1  # Maximum number of seconds by which the evaluation of such an event is delayed.
+FINISHED_INTERVAL = 10.0  # Seconds between periodic rule evaluations after the run has finished.
 
 
-def decide(view: View, told: ReducerInput) -> Decision[View]:
-    """Take in one input; rules are looked at after each event of the log, and twice a second."""
-    event, now = told.event, told.now
-    if told.live and view.listening is None:
+def decide(view: View, item: ReducerInput) -> Decision[View]:
+    """Update the monitor's state for a job with one event, heartbeat or timer tick, and raise or clear alerts.
+
+    The alert rules are evaluated after each event and twice per second.
+    """
+    event, now = item.event, item.now
+    if item.live and view.listening is None:
         view = dataclasses.replace(view, listening=now)
-    if isinstance(event, Pulse):
-        return Decision(with_pulse(view, event, now) if told.live else view)
+    if isinstance(event, Heartbeat):
+        return Decision(with_heartbeat(view, event, now) if item.live else view)
     before = view = up_to_date(view)
     if isinstance(event, Event):
-        view = with_event(view, event, told)
+        view = with_event(view, event, item)
         if view.status.finished is event:
-            view = dataclasses.replace(view, history=view.history.thinned())
-    elif told.at and abs(told.at - now - view.ahead) > CLOCK_MOVED:
-        return decide(dataclasses.replace(view, ahead=told.at - now), told)
-    elif now - view.looked < _pause(view):
-        return Decision(view, wake=_silence_ends(view, told.at))
-    view, notices = _notices(before, view, told)
-    if not told.live:
+            view = dataclasses.replace(view, history=view.history.downsampled())
+    elif item.at and abs(item.at - now - view.ahead) > CLOCK_TOLERANCE:
+        return decide(dataclasses.replace(view, ahead=item.at - now), item)
+    elif now - view.last_evaluation < _evaluation_interval(view):
+        return Decision(view, wake=_silence_ends(view, item.at))
+    view, notifications = _notifications(before, view, item)
+    if not item.live:
         return Decision(view)
-    do = (*notices, *autoscaler.asked_of_us(view, event))
-    if isinstance(event, Event) and len(view.status.workers) >= MANY and now - view.looked < BURST:
-        return Decision(dataclasses.replace(view, due=True), do=do, wake=BURST)
-    view, out = _look(view, now)
+    do = (*notifications, *autoscaler.provider_requests(view, event))
+    if (
+        isinstance(event, Event)
+        and len(view.status.workers) >= LARGE_JOB_WORKERS
+        and now - view.last_evaluation < BATCH_SECONDS
+    ):
+        return Decision(dataclasses.replace(view, due=True), do=do, wake=BATCH_SECONDS)
+    view, out = _evaluate_rules(view, now)
     reason = "; ".join(f"{o.event.alert} {o.event.state}" for o in out if isinstance(o.event, Alert))
-    return Decision(view, out, reason, do, _silence_ends(view, told.at))
+    return Decision(view, out, reason, do, _silence_ends(view, item.at))
 
 
-def _pause(view: View) -> float:
-    """Return how long after a look at the rules there is another one, when only time goes on."""
+def _evaluation_interval(view: View) -> float:
+    """Return the number of seconds between rule evaluations when no events arrive."""
     if view.due:
-        return BURST
-    return LOOK_EVERY if view.status.finished is None else AFTER_THE_END
+        return BATCH_SECONDS
+    return EVALUATION_INTERVAL if view.status.finished is None else FINISHED_INTERVAL
 
 
 def _silence_ends(view: View, at: float) -> float | None:
-    """Return in how many seconds to look for what was raised in silence: after a run no ticks come for long."""
+    """Return the seconds until the next silenced alert must be unmuted, or None if no timer is needed.
+
+    A timer is needed only after the run has finished, when the reducer rarely receives ticks.
+    """
     if view.status.finished is None or not view.muted:
         return None
-    return max(min(silenced_until(view.status, *key) for key in view.muted) - at, AFTER_THE_END)
+    return max(min(silenced_until(view.status, *key) for key in view.muted) - at, FINISHED_INTERVAL)
 
 
-def _notices(before: View, view: View, told: ReducerInput) -> tuple[View, tuple[Notification, ...]]:
-    """What people are to be told after an input: an alert that is on the log, and those whose silence is over."""
-    muted, notices = notification.expire_silences(view.muted, view.status, told.at)
-    if isinstance(alert := told.event, Alert):
-        since = before.status.raised_at.get((alert.alert, alert.subject), told.wall)
-        notice = Notification(alert, told.id, told.job, since if alert.state == "cleared" else told.wall, told.wall)
-        muted, notice = notification.apply_silences(muted, view.status, notice, told.at)
-        notices = (*notices, notice)
-    return (view if muted is view.muted else dataclasses.replace(view, muted=muted)), notices
+def _notifications(before: View, view: View, item: ReducerInput) -> tuple[View, tuple[Notification, ...]]:
+    """Return the monitor's new state and the alert notifications to send.
+
+    A notification is due when an alert is raised or cleared, and when the silence of an active alert expires.
+    """
+    muted, notifications = notification.expire_silences(view.muted, view.status, item.at)
+    if isinstance(alert := item.event, Alert):
+        since = before.status.raised_at.get((alert.alert, alert.subject), item.wall)
+        latest = Notification(alert, item.id, item.job, since if alert.state == "cleared" else item.wall, item.wall)
+        muted, latest = notification.apply_silences(muted, view.status, latest, item.at)
+        notifications = (*notifications, latest)
+    return (view if muted is view.muted else dataclasses.replace(view, muted=muted)), notifications
 
 
-def _look(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
-    """Ask all rules, and publish what changed."""
-    view = dataclasses.replace(view, signs=view.signs.compare(slowness(view, now), now))
+def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
+    """Evaluate all alert rules, and return the new state and the events to publish."""
+    view = dataclasses.replace(view, signals=view.signals.compare(slowness(view, now), now))
     if autoscaler.is_steady(view, now):
         scalings = view.scalings.measured(view.fresh(now), view.status.slots, now)
         view = dataclasses.replace(view, scalings=scalings)
     findings: list[Finding] = []
-    judged: set[AlertType] = set()
+    evaluated: set[AlertType] = set()
     for rule in ALL_RULES:
         found = rule.evaluate(view, now)
         if found is not None:
             findings += found
-            judged |= set(rule.alerts)
-    book, asks = reconcile(view.book, view.status, findings, judged, now)
-    return dataclasses.replace(view, book=book, looked=now, due=False), (*asks, *autoscaler.nodes_due(view, now))
+            evaluated |= set(rule.alerts)
+    pending_alerts, publications = reconcile(view.pending_alerts, view.status, findings, evaluated, now)
+    return dataclasses.replace(view, pending_alerts=pending_alerts, last_evaluation=now, due=False), (
+        *publications,
+        *autoscaler.nodes_due(view, now),
+    )

@@ -21,70 +21,72 @@ from .notifications.delivery import Sender
 from .state import View
 
 _log = log.get("monitor")
-ASK_EVERY = 10.0
-ANSWER = 0.5  # seconds that they have
+POLL_INTERVAL = 10.0
+REPLY_TIMEOUT = 0.5  # Seconds to wait for the replies of services and brokers.
 
 
 class ProcessStatsPoller:
-    """Their answers; while a broker is away those that it gave last."""
+    """Polls services and brokers for their statistics, and keeps the latest values while the broker is down."""
 
     def __init__(self) -> None:
         self.services: list[Process] = []
         self.brokers: list[dict[str, Any]] = []
 
-    async def ask_on(self, bus: Bus) -> None:
-        """Ask them again and again, until it is cancelled."""
+    async def run(self, bus: Bus) -> None:
+        """Periodically request statistics from the services and NATS brokers, until the task is canceled."""
         while True:
             try:
-                self.services = services_in((await bus.micro.ask(ANSWER, "STATS")).values())
-                self.brokers = await bus.brokers(ANSWER)
+                self.services = services_in((await bus.micro.ask(REPLY_TIMEOUT, "STATS")).values())
+                self.brokers = await bus.brokers(REPLY_TIMEOUT)
             except ReknitError:
-                pass  # it is asked again
-            except Exception as error:  # noqa: BLE001 - one odd answer must not end all further figures
-                _log.warning("an answer about processes could not be read", error=repr(error))
-            await asyncio.sleep(ASK_EVERY)
+                pass  # The next iteration retries.
+            except Exception as error:  # noqa: BLE001 - One malformed reply must not stop the polling.
+                _log.warning("failed to parse process statistics", error=repr(error))
+            await asyncio.sleep(POLL_INTERVAL)
 
 
 class MetricsCollector(Collector):
-    """All that one monitor knows.
+    """A Prometheus collector for the jobs, processes and brokers that a monitor observes.
 
     Args:
-        views: the present view of each job.
-        clock: monotonic seconds.
-        others: services and brokers, as they answered last.
-        senders: who is told of alerts.
+        views: Returns the current state of each job.
+        clock: Returns the monotonic time in seconds.
+        poller: Provides the latest statistics of services and brokers.
+        senders: The notification senders, whose deliveries are counted.
     """
 
     def __init__(
         self,
         views: Callable[[], Mapping[str, View]],
         clock: Callable[[], float],
-        others: ProcessStatsPoller | None = None,
+        poller: ProcessStatsPoller | None = None,
         senders: Sequence[Sender] = (),
     ) -> None:
         self._views = views
-        self._others = others or ProcessStatsPoller()
+        self._poller = poller or ProcessStatsPoller()
         self._senders = senders
         self._clock = clock
 
     def collect(self) -> Iterator[Metric]:
-        """Yield one family after another."""
-        sheet, now = MetricSet(), self._clock()
-        about = "1, with the version of the monitor."
-        sheet.gauge("build_info", 1, about, version=importlib.metadata.version("reknit"))
+        """Yield the Prometheus metric families of all jobs, processes and brokers."""
+        samples, now = MetricSet(), self._clock()
+        help_text = "Always 1. The version label holds the monitor's version."
+        samples.gauge("build_info", 1, help_text, version=importlib.metadata.version("reknit"))
         for job, view in self._views().items():
-            add_job(sheet, job, view, now)
-            add_nodes(sheet, job, view.status)
-            add_processes(sheet, job, processes_of(view.status))
-        add_processes(sheet, "", self._others.services)
-        add_brokers(sheet, self._others.brokers)
+            add_job(samples, job, view, now)
+            add_nodes(samples, job, view.status)
+            add_processes(samples, job, processes_of(view.status))
+        add_processes(samples, "", self._poller.services)
+        add_brokers(samples, self._poller.brokers)
         for sender in self._senders:
             for outcome, count in (("sent", sender.sent), ("dropped", sender.dropped)):
-                sheet.counter("notifications", count, "Alerts told to people.", to=sender.to, outcome=outcome)
-        yield from sheet
+                samples.counter(
+                    "notifications", count, "Alert notifications, by outcome.", to=sender.to, outcome=outcome
+                )
+        yield from samples
 
-    def page(self, accept: str) -> tuple[bytes, str]:
-        """Return the text that a scrape gets, and its type: OpenMetrics if `accept` has it, else Prometheus' own."""
+    def render(self, accept: str) -> tuple[bytes, str]:
+        """Return the body and content type for a Prometheus scrape, in the format that the `Accept` header selects."""
         registry = CollectorRegistry()
         registry.register(self)
         encoder, kind = choose_encoder(accept)

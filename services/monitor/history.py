@@ -33,91 +33,96 @@ from reknit.status.status import Status
 from .time_series import Point, Series, add, along_steps, between
 
 # --------------------------------------------------------------------------------------------------- Membership changes
-# All of it is on the log, so a change can be told of any job, wherever its nodes were. What only processes know (which
-# slot was computed again, how long a copy took) is in the traces: `reknit debug trace`.
+# These details come from the event log alone, so they are available for every job, wherever its nodes ran. Details that
+# only the processes have, such as which slot was recomputed, are in the traces (`reknit debug trace`).
 
 
-MOST_CHANGES = 500
-MOST_SIGNS = 40  # of what was seen lately
-MOST_LINKS = 12  # members of a ring whose linking is told: the slowest
-FRESH = 30.0  # seconds for which a sign may belong to the next change
+MAX_CHANGES = 500
+MAX_OBSERVATIONS = 40  # Maximum number of recent observations that are kept for the next membership change.
+MAX_LINKS = 12  # Only this many workers, the slowest to connect, have their spans recorded.
+OBSERVATION_WINDOW = 30.0  # Seconds for which an observation can be attributed to a membership change.
 
-Kind = Literal["waits", "began", "lost", "joined", "left", "linked", "paused", "ended"]
+Kind = Literal["waiting", "started", "lost", "joined", "left", "rebuilt", "paused", "finished"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """Something that one process saw or did."""
+    """One timed stage of a membership change, such as detecting a failure, shown as a bar on the dashboard."""
 
-    what: str  # `seen`, `decided`, `planned`, `linked`, `roll call`, `first commit`, …
-    who: str  # the process that tells it
-    begin: float  # seconds since the epoch
+    stage: str  # The stage, such as `detected`, `decided`, `connected`, `handshake` or `first commit`.
+    source: str  # The worker, node or service that reported the span.
+    begin: float  # Unix time.
     end: float
-    said: str = ""
-    wrong: bool = False  # it tells of something that broke
+    message: str = ""
+    failed: bool = False  # Whether the span reports a failure.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Change:
-    """One world after another."""
+    """One membership change, as displayed on the dashboard's timeline."""
 
     generation: int
-    time: float  # when it was on the log, seconds since the epoch
+    time: float  # Unix time at which the change was appended to the event log.
     kind: Kind
     reason: str
-    step: int  # committed steps then
+    step: int  # Number of committed steps at that time.
     size: int
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     planned: bool = False
-    recovered: float | None = None  # seconds from the first notice to the next committed step
-    trace: str = ""  # id of its trace
+    recovered: float | None = None  # Seconds from the first detection to the next committed step.
+    trace: str = ""  # The trace ID.
     spans: tuple[Span, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Changes:
-    """All of one run, the oldest first, and what may belong to the next."""
+    """The history of a run's membership changes, and the recent failure reports that may cause the next change."""
 
     known: tuple[Change, ...] = ()
-    forgotten: int = 0  # older ones that are not kept
-    signs: tuple[tuple[str, Span], ...] = ()  # what was seen lately of a worker or a node
-    coming: Mapping[str, tuple[Span, ...]] = dataclasses.field(default_factory=dict)  # worker -> its way into the ring
+    discarded: int = 0  # Number of older changes that were discarded.
+    observations: tuple[tuple[str, Span], ...] = ()  # Recent observations, with the worker or node that they concern.
+    # The startup spans of each joining worker.
+    joining: Mapping[str, tuple[Span, ...]] = dataclasses.field(default_factory=dict)
 
-    def see(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:
-        """Take in one event of the log."""
+    def apply(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:
+        """Return the history of membership changes updated with one event from the event log."""
         match event:
             case WorldChanged():
                 return self._changed(event, time, trace, step)
             case ShardsPlanned() if event.version == 1:
                 computing = sum(r.end > r.first for r in event.ranges)
-                said = f"{counted(event.slots, 'slot')} for {counted(computing, 'worker')}"
-                return self._tell(event.generation, Span("planned", source or "shards", time, time, said))
+                message = f"{counted(event.slots, 'slot')} for {counted(computing, 'worker')}"
+                return self._add_spans(event.generation, Span("assigned", source or "shards", time, time, message))
             case RingLinked():
                 return self._linked(event, time)
             case RingRecovered():
                 return self._recovered(event, time)
-        sign = _sign(event, time)
-        if sign is not None:
-            return self._seen(*sign)
-        return self._comes(event, time)
+        observation = _observation(event, time)
+        if observation is not None:
+            return self._add_observation(*observation)
+        return self._track_joining(event, time)
 
-    # ------------------------------------------------------------------------------------------------ a new world
+    # ------------------------------------------------------------------------------------------ A new generation
 
     def _changed(self, event: WorldChanged, time: float, trace: str, step: int) -> Changes:
         before = self.known[-1] if self.known else None
         kind = _kind(event, before)
         about = {*event.removed, *(e.about for e in event.evidence)}
-        signs = [(name, span) for name, span in self.signs if time - span.begin <= FRESH and name in about]
-        seen, told = [span for _, span in signs], {name for name, _ in signs}
-        seen += [
-            Span("evidence", e.observer or e.source, time, time, f"{e.about}: {e.detail or e.source}", wrong=True)
-            for e in event.evidence[:MOST_LINKS]
-            if e.about not in told
+        observations = [
+            (name, span)
+            for name, span in self.observations
+            if time - span.begin <= OBSERVATION_WINDOW and name in about
         ]
-        way = [span for name in event.added[:3] for span in self.coming.get(name, ())]
-        said = event.reason + (f"; {event.awaiting}" if event.awaiting else "")
-        decided = Span("decided", event.decided_by.partition("-")[0] or "membership", time, time, said)
+        seen, reported = [span for _, span in observations], {name for name, _ in observations}
+        seen += [
+            Span("evidence", e.observer or e.source, time, time, f"{e.about}: {e.detail or e.source}", failed=True)
+            for e in event.evidence[:MAX_LINKS]
+            if e.about not in reported
+        ]
+        startup = [span for name in event.added[:3] for span in self.joining.get(name, ())]
+        message = event.reason + (f"; {event.awaiting}" if event.awaiting else "")
+        decided = Span("decided", event.decided_by.partition("-")[0] or "membership", time, time, message)
         change = Change(
             generation=event.generation,
             time=time,
@@ -129,19 +134,19 @@ class Changes:
             removed=event.removed,
             planned=event.planned,
             trace=trace[3:35],
-            spans=(*way, *sorted(seen, key=lambda span: span.begin), decided),
+            spans=(*startup, *sorted(seen, key=lambda span: span.begin), decided),
         )
         known = (*self.known, change)
         return dataclasses.replace(
             self,
-            known=known[-MOST_CHANGES:],
-            forgotten=self.forgotten + max(len(known) - MOST_CHANGES, 0),
-            signs=(),
-            coming={name: way for name, way in self.coming.items() if name not in event.added},
+            known=known[-MAX_CHANGES:],
+            discarded=self.discarded + max(len(known) - MAX_CHANGES, 0),
+            observations=(),
+            joining={name: startup for name, startup in self.joining.items() if name not in event.added},
         )
 
-    def _tell(self, generation: int, *spans: Span, recovered: float | None = None) -> Changes:
-        """Add to the spans of a change."""
+    def _add_spans(self, generation: int, *spans: Span, recovered: float | None = None) -> Changes:
+        """Add timed stages to the history entry of a membership change, if it is one of the latest three changes."""
         for place in range(len(self.known) - 1, max(len(self.known) - 4, -1), -1):
             change = self.known[place]
             if change.generation == generation:
@@ -154,161 +159,173 @@ class Changes:
         return self
 
     def _linked(self, event: RingLinked, time: float) -> Changes:
-        called = time - event.roll_call_seconds
-        link = Span("linked", event.worker, called - event.link_seconds, called)
-        return self._tell(event.generation, link, Span("roll call", event.worker, called, time, event.decision))
+        handshake_start = time - event.handshake_seconds
+        link = Span("connected", event.worker, handshake_start - event.link_seconds, handshake_start)
+        return self._add_spans(
+            event.generation, link, Span("handshake", event.worker, handshake_start, time, event.decision)
+        )
 
     def _recovered(self, event: RingRecovered, time: float) -> Changes:
-        again = f", {counted(event.computed_again, 'slot')} computed again" if event.computed_again else ""
-        span = Span("first commit", event.worker, time - event.seconds, time, f"step {event.step}{again}")
-        return self._tell(event.generation, span, recovered=event.seconds)
+        recomputed = f", {counted(event.computed_again, 'slot')} recomputed" if event.computed_again else ""
+        span = Span("first commit", event.worker, time - event.seconds, time, f"step {event.step}{recomputed}")
+        return self._add_spans(event.generation, span, recovered=event.seconds)
 
-    # ------------------------------------------------------------------------------------------ what leads to one
+    # ------------------------------------------------------------------------ Events before a membership change
 
-    def _seen(self, about: str, span: Span) -> Changes:
-        newest = self.known[-1] if self.known else None
-        if newest is not None and about in newest.removed and span.begin - newest.time <= FRESH:
-            return self._tell(newest.generation, span)  # it is told late: the world went on without it
-        return dataclasses.replace(self, signs=(*self.signs, (about, span))[-MOST_SIGNS:])
+    def _add_observation(self, about: str, span: Span) -> Changes:
+        latest = self.known[-1] if self.known else None
+        if latest is not None and about in latest.removed and span.begin - latest.time <= OBSERVATION_WINDOW:
+            return self._add_spans(latest.generation, span)  # The report arrived after the worker had been removed.
+        return dataclasses.replace(self, observations=(*self.observations, (about, span))[-MAX_OBSERVATIONS:])
 
-    def _comes(self, event: Event, time: float) -> Changes:
+    def _track_joining(self, event: Event, time: float) -> Changes:
         match event:
             case WorkerStarted():
                 span = Span("started", event.node, time, time, f"{event.worker}, pid {event.pid}")
-                way: tuple[Span, ...] = (span,)
+                startup: tuple[Span, ...] = (span,)
             case WorkerRegistered():
-                way = self.coming.get(event.worker, ())
-                way = (*way, Span("prepared", event.worker, way[-1].end if way else time, time, "imports, model"))
+                startup = self.joining.get(event.worker, ())
+                startup = (
+                    *startup,
+                    Span("initialized", event.worker, startup[-1].end if startup else time, time, "imports, model"),
+                )
             case WorkerCaughtUp():
-                way = self.coming.get(event.worker, ())
-                said = f"received the state, caught up to step {event.step}"
-                way = (*way, Span("learned", event.worker, time - event.seconds, time, said))
+                startup = self.joining.get(event.worker, ())
+                message = f"received the state and caught up to step {event.step}"
+                startup = (*startup, Span("synced", event.worker, time - event.seconds, time, message))
             case _:
                 return self
-        return dataclasses.replace(self, coming={**self.coming, event.worker: way[-3:]})
+        return dataclasses.replace(self, joining={**self.joining, event.worker: startup[-3:]})
 
 
 def _kind(event: WorldChanged, before: Change | None) -> Kind:
     if event.status == "finished":
-        return "ended"
+        return "finished"
     if event.status == "paused":
-        return "paused" if before is not None and before.kind != "waits" else "waits"
+        return "paused" if before is not None and before.kind != "waiting" else "waiting"
     if event.mode == "restart" and event.removed:
         return "lost"
     if before is None or before.size == 0:
-        return "began"
+        return "started"
     if event.removed:
         return "left" if event.planned else "lost"
-    return "joined" if event.added else "linked"
+    return "joined" if event.added else "rebuilt"
 
 
-def _sign(event: Event, time: float) -> tuple[str, Span] | None:  # noqa: PLR0911 - one a kind
-    """What an event says for a change, and of whom."""
+def _observation(event: Event, time: float) -> tuple[str, Span] | None:  # noqa: PLR0911 - One case per event type.
+    """Convert a failure or departure event to the affected worker or node and an entry for the dashboard timeline.
+
+    Returns None for all other events.
+    """
     match event:
         case WorkerDying() if not event.expected:
-            return event.worker, Span("seen", event.node, time, time, f"{event.worker} is dying", wrong=True)
+            return event.worker, Span("detected", event.node, time, time, f"{event.worker} is terminating", failed=True)
         case WorkerExited() if not event.expected:
             how = event.signal or f"exit code {event.code}"
-            return event.worker, Span("seen", event.node, time, time, f"{event.worker} has ended: {how}", wrong=True)
+            return event.worker, Span("detected", event.node, time, time, f"{event.worker} exited: {how}", failed=True)
         case WorkerFailed():
-            said = f"{event.worker} failed: {event.error}"
-            return event.worker, Span("seen", event.worker, time, time, said, wrong=True)
+            message = f"{event.worker} failed: {event.error}"
+            return event.worker, Span("detected", event.worker, time, time, message, failed=True)
         case WorkerLeaving():
-            return event.worker, Span("asked", event.worker, time, time, event.reason or "asks to leave")
+            return event.worker, Span("requested", event.worker, time, time, event.reason or "requested to leave")
         case RingBroken():
-            said = f"lost its link to {event.peer}" + (f": {event.error}" if event.error else "")
-            return event.peer, Span("seen", event.worker, time, time, said, wrong=True)
+            message = f"lost its connection to {event.peer}" + (f": {event.error}" if event.error else "")
+            return event.peer, Span("detected", event.worker, time, time, message, failed=True)
         case AgentLeft():
-            return event.node, Span("seen", event.node, time, time, event.reason or "the node has left")
+            return event.node, Span("detected", event.node, time, time, event.reason or "the node left")
     return None
 
 
 def _slowest(spans: tuple[Span, ...]) -> tuple[Span, ...]:
-    """Leave out the members that were linked fastest if there are many."""
-    links = [span for span in spans if span.what in ("linked", "roll call")]
-    if len(links) <= 2 * MOST_LINKS:
+    """Limit the timeline of a membership change to the `MAX_LINKS` workers that took longest to connect."""
+    links = [span for span in spans if span.stage in ("connected", "handshake")]
+    if len(links) <= 2 * MAX_LINKS:
         return spans
-    quick = min((span for span in links if span.what == "linked"), key=lambda span: span.end - span.begin).who
-    return tuple(span for span in spans if span.who != quick or span.what not in ("linked", "roll call"))
+    quick = min((span for span in links if span.stage == "connected"), key=lambda span: span.end - span.begin).source
+    return tuple(span for span in spans if span.source != quick or span.stage not in ("connected", "handshake"))
 
 
-# ------------------------------------------------------------------------------------------------------ Curves and runs
+# ------------------------------------------------------------------------------------------------- Time series and runs
 
 
-MOST_RUNS = 20
-MOST_CURVES = 64  # names that a script logs, or evaluations measure
-MOST_CHECKPOINTS = 100
-KEPT_AFTER = 400  # points of each curve once the run is over
-IN_SHORT = 300  # points of the loss of a run that is over
+MAX_RUNS = 20
+MAX_CURVES = 64  # Maximum number of logged metrics, and of evaluation metrics.
+MAX_CHECKPOINTS = 100
+KEPT_AFTER = 400  # Points per time series that are kept after the run has finished.
+SUMMARY_POINTS = 300  # Points of the loss curve in a run summary.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Run:
-    """A run in short, to compare it with others."""
+    """A summary of one run, for comparing it with other runs of the job."""
 
     run: str
-    began: float  # seconds since the epoch; 0: not known
-    ended: float  # of its newest event
+    started: float  # Unix time, or 0 if unknown.
+    ended: float  # Unix time of the run's latest event.
     outcome: str
     steps: int
     samples: int
-    changes: int  # of the world, its first one not counted
-    workers: int  # most at one time
-    loss: tuple[Point, ...]  # along its steps
+    changes: int  # Number of membership changes after the first generation.
+    workers: int  # Peak number of workers.
+    loss: tuple[Point, ...]  # The loss curve, ordered by step.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class History:
-    """One job. Times are the broker's, in seconds since the epoch."""
+    """The time series, membership changes, checkpoints and earlier runs of one job.
 
-    began: float = 0.0
-    trains: float = 0.0  # when its first ring was linked; 0: not yet
-    newest: float = 0.0  # time of the newest event
-    samples: Series = ()  # committed so far; grows, also where a run falls back
+    All times are Unix times on the broker's clock.
+    """
+
+    started: float = 0.0
+    training_started: float = 0.0  # When training started, or 0 if it has not started yet.
+    latest: float = 0.0  # Time of the latest event.
+    samples: Series = ()  # Cumulative number of committed samples. It does not decrease after a restore.
     workers: Series = ()
     loss: Series = ()
-    logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)  # what the script logs
-    measured: Mapping[str, Series] = dataclasses.field(default_factory=dict)  # evaluations: `name metric`
-    compared: int = 0  # slots that two workers computed alike
+    logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)  # Metrics that the script logs.
+    # Evaluation results, keyed by `name metric`.
+    measured: Mapping[str, Series] = dataclasses.field(default_factory=dict)
+    compared: int = 0  # Number of slots that were verified by redundant computation.
     changes: Changes = dataclasses.field(default_factory=Changes)
     checkpoints: tuple[tuple[float, CheckpointCommitted], ...] = ()
     earlier: tuple[Run, ...] = ()
 
-    def see(  # noqa: PLR0911 - One case per event type.
+    def apply(  # noqa: PLR0911 - One case per event type.
         self, event: Event, before: Status, after: Status, *, time: float, trace: str = "", source: str = ""
     ) -> History:
-        """Take in one event of the log; `before` and `after`: the job's status without it and with it."""
+        """Return the job's history updated with one event, given the job status before and after that event."""
         history = self
         if after.run != before.run:
-            earlier = (*self.earlier, self.in_short(before))[-MOST_RUNS:] if before.run else self.earlier
-            history = History(began=time, earlier=earlier, checkpoints=self.checkpoints)
+            earlier = (*self.earlier, self.summary(before))[-MAX_RUNS:] if before.run else self.earlier
+            history = History(started=time, earlier=earlier, checkpoints=self.checkpoints)
         if before.mode != after.mode == "ring":  # The ranks that were started before never trained.
-            history = History(began=history.began, earlier=history.earlier, checkpoints=history.checkpoints)
+            history = History(started=history.started, earlier=history.earlier, checkpoints=history.checkpoints)
         if isinstance(event, WorldChanged) and event.mode == "restart" and after.mode == "ring":
             return history
-        changes = history.changes.see(event, time, trace, source, after.committed)
-        history = dataclasses.replace(history, newest=max(history.newest, time), changes=changes)
+        changes = history.changes.apply(event, time, trace, source, after.committed)
+        history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
         match event:
             case StepsCommitted() if after.committed > before.committed:
                 return _committed(history, event, after, after.committed - before.committed, time)
             case WorldChanged():
                 size = len(event.members) if event.status == "running" else 0
-                trains = history.trains or (time if size else 0.0)
+                training_started = history.training_started or (time if size else 0.0)
                 workers = add(history.workers, time, after.committed, size, burst=0.0)
-                return dataclasses.replace(history, trains=trains, workers=workers)
+                return dataclasses.replace(history, training_started=training_started, workers=workers)
             case EvaluationFinished() if event.run == after.run:
                 means = {f"{event.name} {name}".strip(): value for name, value in event.means.items()}
-                return dataclasses.replace(history, measured=_more(history.measured, means, time, event.step))
+                return dataclasses.replace(history, measured=_append_points(history.measured, means, time, event.step))
             case CheckpointCommitted():
                 kept = tuple(c for c in history.checkpoints if c[1].checkpoint != event.checkpoint)
-                return dataclasses.replace(history, checkpoints=(*kept, (time, event))[-MOST_CHECKPOINTS:])
+                return dataclasses.replace(history, checkpoints=(*kept, (time, event))[-MAX_CHECKPOINTS:])
             case CheckpointDeleted():
                 kept = tuple(c for c in history.checkpoints if c[1].checkpoint != event.checkpoint)
                 return dataclasses.replace(history, checkpoints=kept)
         return history
 
-    def thinned(self) -> History:
-        """Return what a monitor keeps of a run that is over: it may know a thousand of them."""
+    def downsampled(self) -> History:
+        """Return the history with downsampled time series, to limit the memory that finished jobs use."""
 
         def thin(series: Series) -> Series:
             return (tuple(between(series, 0.0, math.inf, KEPT_AFTER)),) if series else ()
@@ -322,17 +339,17 @@ class History:
             measured={name: thin(series) for name, series in self.measured.items()},
         )
 
-    def in_short(self, status: Status) -> Run:
-        """Return the present run as those before it are kept."""
-        points = between(self.loss, 0.0, math.inf, IN_SHORT)
+    def summary(self, status: Status) -> Run:
+        """Return a summary of the current run."""
+        points = between(self.loss, 0.0, math.inf, SUMMARY_POINTS)
         return Run(
             run=status.run,
-            began=self.began,
-            ended=self.newest,
+            started=self.started,
+            ended=self.latest,
             outcome=status.finished.outcome if status.finished else "interrupted",
             steps=status.committed,
             samples=int(self.samples[0][-1].high) if self.samples else 0,
-            changes=max(len(self.changes.known) + self.changes.forgotten - 1, 0),
+            changes=max(len(self.changes.known) + self.changes.discarded - 1, 0),
             workers=int(max((p.high for level in self.workers for p in level), default=0)),
             loss=tuple(along_steps(points)),
         )
@@ -348,15 +365,19 @@ def _committed(history: History, event: StepsCommitted, status: Status, steps: i
         history,
         samples=add(history.samples, time, status.committed, so_far),
         loss=loss,
-        logged=_more(history.logged, event.metrics, time, status.committed) if event.metrics else history.logged,
+        logged=_append_points(history.logged, event.metrics, time, status.committed)
+        if event.metrics
+        else history.logged,
         compared=history.compared + event.compared,
     )
 
 
-def _more(curves: Mapping[str, Series], values: Mapping[str, float], time: float, step: int) -> Mapping[str, Series]:
-    """Return the curves with one more point each; names beyond the limit are left out."""
+def _append_points(
+    curves: Mapping[str, Series], values: Mapping[str, float], time: float, step: int
+) -> Mapping[str, Series]:
+    """Append one point to each named series. Non-finite values and names beyond `MAX_CURVES` are ignored."""
     more = dict(curves)
     for name, value in values.items():
-        if math.isfinite(value) and (name in more or len(more) < MOST_CURVES):
+        if math.isfinite(value) and (name in more or len(more) < MAX_CURVES):
             more[name] = add(more.get(name, ()), time, step, value)
     return more

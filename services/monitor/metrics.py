@@ -17,9 +17,10 @@ from .state import View
 
 
 class MetricSet:
-    """What one scrape gets: each call adds a row to the family of that name, which begins with its first row.
+    """Collects the metric families of one Prometheus scrape.
 
-    Figures that are not known (None) are left out. The labels of a family are those of its first row.
+    Each call adds a sample to the named family. The first sample creates the family and determines its labels. Values
+    of None are skipped.
     """
 
     def __init__(self) -> None:
@@ -28,27 +29,27 @@ class MetricSet:
     def __iter__(self) -> Iterator[Metric]:
         return iter(self._families.values())
 
-    def gauge(self, name: str, figure: float | None, about: str, /, **labels: str) -> None:
-        """What goes up and down."""
-        if figure is not None:
-            family = self._families.get(name) or GaugeMetricFamily(f"reknit_{name}", about, labels=list(labels))
+    def gauge(self, name: str, value: float | None, help_text: str, /, **labels: str) -> None:
+        """Add a value to the Prometheus gauge `name`, unless the value is None."""
+        if value is not None:
+            family = self._families.get(name) or GaugeMetricFamily(f"reknit_{name}", help_text, labels=list(labels))
             self._families[name] = family
-            family.add_sample(family.name, labels, float(figure))
+            family.add_sample(family.name, labels, float(value))
 
-    def counter(self, name: str, figure: float | None, about: str, /, **labels: str) -> None:
-        """What only grows; the name is said without `_total`."""
-        if figure is not None:
-            family = self._families.get(name) or CounterMetricFamily(f"reknit_{name}", about, labels=list(labels))
+    def counter(self, name: str, value: float | None, help_text: str, /, **labels: str) -> None:
+        """Add a value to the Prometheus counter `name`, which must not include the `_total` suffix."""
+        if value is not None:
+            family = self._families.get(name) or CounterMetricFamily(f"reknit_{name}", help_text, labels=list(labels))
             self._families[name] = family
-            family.add_sample(f"{family.name}_total", labels, float(figure))
+            family.add_sample(f"{family.name}_total", labels, float(value))
 
-    def histogram(self, name: str, figure: Histogram, about: str, /, **labels: str) -> None:
-        """How durations are distributed."""
+    def histogram(self, name: str, value: Histogram, help_text: str, /, **labels: str) -> None:
+        """Add a distribution of durations to the Prometheus histogram `name`."""
         family = self._families.get(name)
         if family is None:
-            family = self._families[name] = HistogramMetricFamily(f"reknit_{name}", about, labels=list(labels))
+            family = self._families[name] = HistogramMetricFamily(f"reknit_{name}", help_text, labels=list(labels))
         assert isinstance(family, HistogramMetricFamily)
-        family.add_metric(list(labels.values()), figure.buckets(), figure.seconds)
+        family.add_metric(list(labels.values()), value.buckets(), value.seconds)
 
 
 # ----------------------------------------------------------------------------------------------------------------- Jobs
@@ -60,74 +61,92 @@ STATES = (
 )
 
 
-def add_job(sheet: MetricSet, job: str, view: View, now: float) -> None:
-    """Add what a scrape gets of one job; `now` is our monotonic time."""
-    told = report(view.status, now)
-    _place(sheet, job, told)
-    _counted(sheet, job, view)
-    _crew(sheet, job, view, told)
+def add_job(metrics: MetricSet, job: str, view: View, now: float) -> None:
+    """Add the Prometheus metrics of one job. `now` is the current monotonic time."""
+    summary = report(view.status, now)
+    _add_progress(metrics, job, summary)
+    _add_totals(metrics, job, view)
+    _add_workers_and_alerts(metrics, job, view, summary)
 
 
-def _place(sheet: MetricSet, job: str, told: dict[str, Any]) -> None:
-    progress, world = told["progress"], told["world"]
+def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None:
+    progress, world = summary["progress"], summary["world"]
     for state in STATES:
-        sheet.gauge(
-            "job_state", state == told["state"], "1 for the state that the job is in.", job_name=job, state=state
+        metrics.gauge(
+            "job_state", state == summary["state"], "1 for the job's current state, else 0.", job_name=job, state=state
         )
-    sheet.gauge("step", progress["committed"], "Committed steps of the run; fewer after a restore.", job_name=job)
-    sheet.gauge("planned_steps", progress["steps"], "Steps of the whole run, 0 if not known.", job_name=job)
-    sheet.gauge("epoch", progress["epoch"], "Epoch in progress, from 0.", job_name=job)
-    sheet.gauge("loss", progress["loss"], "Global mean loss of the newest step.", job_name=job)
-    sheet.gauge("loss_finite", progress["loss_finite"], "1 while the loss is finite.", job_name=job)
-    sheet.gauge("world_generation", world["generation"], "Number of the present world.", job_name=job)
-    sheet.gauge("checkpoint_step", told["checkpoint"]["step"], "Step of the newest checkpoint, -1: none.", job_name=job)
+    metrics.gauge(
+        "step", progress["committed"], "Committed steps of the current run. Decreases after a restore.", job_name=job
+    )
+    metrics.gauge("planned_steps", progress["steps"], "Total steps of the run, or 0 if unknown.", job_name=job)
+    metrics.gauge("epoch", progress["epoch"], "Current epoch, starting at 0.", job_name=job)
+    metrics.gauge("loss", progress["loss"], "Mean loss of the latest step over all workers.", job_name=job)
+    metrics.gauge(
+        "loss_finite", progress["loss_finite"], "1 if the loss is finite, 0 if it is NaN or infinite.", job_name=job
+    )
+    metrics.gauge("world_generation", world["generation"], "Current generation of the worker group.", job_name=job)
+    metrics.gauge(
+        "checkpoint_step",
+        summary["checkpoint"]["step"],
+        "Step of the latest checkpoint, or -1 if there is none.",
+        job_name=job,
+    )
 
 
-def _counted(sheet: MetricSet, job: str, view: View) -> None:
+def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
     totals = view.totals
-    sheet.counter("steps", totals.steps, "Steps committed, over all runs of the job.", job_name=job)
-    sheet.counter("samples", totals.samples, "Samples in committed steps.", job_name=job)
-    sheet.counter("slots_recomputed", totals.recomputed, "Slots computed again after deaths.", job_name=job)
-    sheet.histogram("step_duration_seconds", totals.step_times, "From commit to commit in one world.", job_name=job)
+    metrics.counter("steps", totals.steps, "Committed steps over all runs of the job.", job_name=job)
+    metrics.counter("samples", totals.samples, "Samples in committed steps.", job_name=job)
+    metrics.counter(
+        "slots_recomputed", totals.recomputed, "Micro-batches that were recomputed after worker failures.", job_name=job
+    )
+    metrics.histogram(
+        "step_duration_seconds",
+        totals.step_times,
+        "Time between consecutive committed steps within a generation.",
+        job_name=job,
+    )
     for planned, times in sorted(totals.recoveries.items()):
-        about = "From the notice of a change of the world to the next committed step."
-        sheet.histogram("recovery_duration_seconds", times, about, job_name=job, cause=_cause(planned=planned))
+        help_text = "Time from detecting a membership change to the next committed step."
+        metrics.histogram("recovery_duration_seconds", times, help_text, job_name=job, cause=_cause(planned=planned))
     for planned, count in sorted(totals.worlds.items()):
         cause = _cause(planned=planned)
-        sheet.counter("world_changes", count, "Worlds by why they came.", job_name=job, cause=cause)
+        metrics.counter("world_changes", count, "Membership changes, by cause.", job_name=job, cause=cause)
     for cause, count in sorted(totals.exits.items()):
-        sheet.counter("worker_failures", count, "Ends of workers that nobody asked for.", job_name=job, cause=cause)
-    sheet.histogram("checkpoint_duration_seconds", totals.saved, "From the request to the manifest.", job_name=job)
-    sheet.counter("checkpoint_failures", totals.failed_saves, "Checkpoints that were given up.", job_name=job)
+        metrics.counter("worker_failures", count, "Unexpected worker exits, by cause.", job_name=job, cause=cause)
+    metrics.histogram(
+        "checkpoint_duration_seconds", totals.saved, "Time from requesting a checkpoint to committing it.", job_name=job
+    )
+    metrics.counter("checkpoint_failures", totals.failed_saves, "Checkpoints that failed.", job_name=job)
     if any(totals.saved.counts):
-        about = "When the newest checkpoint was committed."
-        sheet.gauge("checkpoint_last_success_timestamp_seconds", totals.saved_at, about, job_name=job)
-        sheet.gauge("checkpoint_size_bytes", totals.saved_bytes, "Size of the newest checkpoint.", job_name=job)
+        help_text = "Unix time at which the latest checkpoint was committed."
+        metrics.gauge("checkpoint_last_success_timestamp_seconds", totals.saved_at, help_text, job_name=job)
+        metrics.gauge("checkpoint_size_bytes", totals.saved_bytes, "Size of the latest checkpoint.", job_name=job)
     for (alert, severity), count in sorted(totals.alerts.items()):
-        about = "Alerts raised so far."
-        sheet.counter("alerts_raised", count, about, job_name=job, alert=alert, severity=severity)
+        help_text = "Number of times that an alert was raised."
+        metrics.counter("alerts_raised", count, help_text, job_name=job, alert=alert, severity=severity)
 
 
 def _cause(*, planned: bool) -> str:
     return "planned" if planned else "unplanned"
 
 
-def _crew(sheet: MetricSet, job: str, view: View, told: dict[str, Any]) -> None:
+def _add_workers_and_alerts(metrics: MetricSet, job: str, view: View, summary: dict[str, Any]) -> None:
     raised = Counter((a.alert, a.severity) for a in view.status.alerts.values())
     for (alert, severity), count in sorted(raised.items()):
-        sheet.gauge("alerts", count, "Alerts that are raised now.", job_name=job, alert=alert, severity=severity)
-    for state, count in sorted(Counter(str(worker["state"]) for worker in told["workers"]).items()):
-        sheet.gauge("workers", count, "Workers by state.", job_name=job, state=state)
-    sheet.gauge("workers_wanted", view.status.wanted, "Active workers that were asked for.", job_name=job)
-    sheet.gauge("nodes", sum(n.up for n in view.status.nodes.values()), "Nodes whose agent is up.", job_name=job)
-    for worker in told["workers"]:
+        metrics.gauge("alerts", count, "Currently active alerts.", job_name=job, alert=alert, severity=severity)
+    for state, count in sorted(Counter(str(worker["state"]) for worker in summary["workers"]).items()):
+        metrics.gauge("workers", count, "Workers by state.", job_name=job, state=state)
+    metrics.gauge("workers_wanted", view.status.wanted, "Requested number of active workers.", job_name=job)
+    metrics.gauge("nodes", sum(n.up for n in view.status.nodes.values()), "Nodes whose agent is up.", job_name=job)
+    for worker in summary["workers"]:
         if worker["state"] not in GONE and worker.get("slots") is not None:
-            who = {"job_name": job, "worker": str(worker["worker"])}
-            sheet.gauge("worker_slots", worker["slots"], "Slots of a step that a worker computes.", **who)
-            about = "What a worker computes at one slot, the wait for others left out; recent mean."
-            sheet.gauge("worker_slot_duration_seconds", worker["compute_seconds"], about, **who)
-            about = "Since a worker's newest heartbeat; four come a second."
-            sheet.gauge("worker_heartbeat_age_seconds", worker["silent"], about, **who)
+            labels = {"job_name": job, "worker": str(worker["worker"])}
+            metrics.gauge("worker_slots", worker["slots"], "Micro-batches that a worker computes per step.", **labels)
+            help_text = "Recent mean compute time of a worker per micro-batch, excluding waits for other workers."
+            metrics.gauge("worker_slot_duration_seconds", worker["compute_seconds"], help_text, **labels)
+            help_text = "Time since a worker's latest heartbeat. Workers send four heartbeats per second."
+            metrics.gauge("worker_heartbeat_age_seconds", worker["silent"], help_text, **labels)
 
 
 # ----------------------------------------------------------------------------------------- Processes, brokers and nodes
@@ -135,66 +154,66 @@ def _crew(sheet: MetricSet, job: str, view: View, told: dict[str, Any]) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Process:
-    """One process as it was heard last."""
+    """The latest reported memory and CPU use of one process."""
 
-    kind: str  # `worker`, `agent`, or a service's name
-    name: str  # of the worker or node; the host of a service
-    memory: int  # resident bytes
-    cpu: float  # seconds of processor time since it began
+    kind: str  # `worker`, `agent`, or the name of a service.
+    name: str  # The name of the worker or node, or the host of a service.
+    memory: int  # Resident memory in bytes.
+    cpu: float  # CPU seconds since the process started.
 
 
 def processes_of(status: Status) -> Iterator[Process]:
-    """Workers and agents that are there."""
+    """Yield the resource use of a job's running workers and agents."""
     for worker in status.workers.values():
-        if worker.pulse is not None and worker.state not in GONE:
-            yield Process("worker", worker.worker, worker.pulse.rss, worker.pulse.cpu_seconds)
+        if worker.heartbeat is not None and worker.state not in GONE:
+            yield Process("worker", worker.worker, worker.heartbeat.rss, worker.heartbeat.cpu_seconds)
     for node in status.nodes.values():
-        if node.pulse is not None and node.up:
-            yield Process("agent", node.node, node.pulse.rss, node.pulse.cpu_seconds)
+        if node.heartbeat is not None and node.up:
+            yield Process("agent", node.node, node.heartbeat.rss, node.heartbeat.cpu_seconds)
 
 
-def services_in(answers: Iterable[dict[str, Any]]) -> list[Process]:
-    """Services of reknit's among those that answered `$SRV.STATS`; several of a kind on one host are added up."""
+def services_in(replies: Iterable[dict[str, Any]]) -> list[Process]:
+    """Extract the resource use of reknit's services from `$SRV.STATS` replies, summed per service and host."""
     found: dict[tuple[str, str], Process] = {}
-    for answer in answers:
-        kind = str(answer.get("name", "")).removeprefix("reknit-")
-        endpoints = answer.get("endpoints") or [{}]
+    for reply in replies:
+        kind = str(reply.get("name", "")).removeprefix("reknit-")
+        endpoints = reply.get("endpoints") or [{}]
         data = endpoints[0].get("data") or {}
-        host = str((answer.get("metadata") or {}).get("node", ""))
+        host = str((reply.get("metadata") or {}).get("node", ""))
         if "cpu_seconds" in data:
             one = found.get((kind, host), Process(kind, host, 0, 0.0))
             found[kind, host] = Process(kind, host, one.memory + int(data["rss"]), one.cpu + float(data["cpu_seconds"]))
     return list(found.values())
 
 
-def add_processes(sheet: MetricSet, job: str, processes: Iterable[Process]) -> None:
-    """Add memory and processor time of each; services of no single job have an empty one."""
+def add_processes(metrics: MetricSet, job: str, processes: Iterable[Process]) -> None:
+    """Add the memory and CPU metrics of processes. `job` is empty for services that are shared by all jobs."""
     for process in processes:
-        who = {"job_name": job, "process": process.kind, "name": process.name}
-        sheet.gauge("process_resident_memory_bytes", process.memory, "Resident memory of a process.", **who)
-        sheet.counter("process_cpu_seconds", process.cpu, "Processor time that a process has used.", **who)
+        labels = {"job_name": job, "process": process.kind, "name": process.name}
+        metrics.gauge("process_resident_memory_bytes", process.memory, "Resident memory of a process.", **labels)
+        metrics.counter("process_cpu_seconds", process.cpu, "CPU time used by a process.", **labels)
 
 
-def add_brokers(sheet: MetricSet, brokers: Iterable[dict[str, Any]]) -> None:
-    """Add what the brokers tell of themselves."""
+def add_brokers(metrics: MetricSet, brokers: Iterable[dict[str, Any]]) -> None:
+    """Add metrics for the statistics that the NATS brokers report."""
     for broker in brokers:
         name = str(broker["name"])
-        who = {"job_name": "", "process": "broker", "name": name}
-        sheet.gauge("process_resident_memory_bytes", broker.get("mem"), "Resident memory of a process.", **who)
-        sheet.gauge("broker_connections", broker.get("connections"), "Connections to a broker.", name=name)
-        slow = "Connections that a broker has cut since they read too slowly."
-        sheet.counter("broker_slow_consumers", broker.get("slow_consumers"), slow, name=name)
+        labels = {"job_name": "", "process": "broker", "name": name}
+        metrics.gauge("process_resident_memory_bytes", broker.get("mem"), "Resident memory of a process.", **labels)
+        metrics.gauge("broker_connections", broker.get("connections"), "Connections to a broker.", name=name)
+        slow = "Connections that a broker closed because the client read too slowly."
+        metrics.counter("broker_slow_consumers", broker.get("slow_consumers"), slow, name=name)
         store = broker.get("jetstream") or {}
         used, most = (store.get("stats") or {}).get("storage"), (store.get("config") or {}).get("max_storage")
-        sheet.gauge("broker_store_bytes", used, "What a broker has stored.", name=name)
-        sheet.gauge("broker_store_limit_bytes", most, "What it may store.", name=name)
+        metrics.gauge("broker_store_bytes", used, "JetStream storage used by a broker.", name=name)
+        metrics.gauge("broker_store_limit_bytes", most, "JetStream storage limit of a broker.", name=name)
 
 
-def add_nodes(sheet: MetricSet, job: str, status: Status) -> None:
-    """Add what agents tell of their machines."""
+def add_nodes(metrics: MetricSet, job: str, status: Status) -> None:
+    """Add the available memory and the load average of a job's nodes."""
     for node in status.nodes.values():
-        if node.pulse is not None and node.up:
-            who = {"job_name": job, "node": node.node}
-            about = "Memory of a node that programs may still get."
-            sheet.gauge("node_memory_available_bytes", node.pulse.memory_free, about, **who)
-            sheet.gauge("node_load1", node.pulse.load, "Load of a node over a minute.", **who)
+        if node.heartbeat is not None and node.up:
+            labels = {"job_name": job, "node": node.node}
+            help_text = "Available memory of a node."
+            metrics.gauge("node_memory_available_bytes", node.heartbeat.memory_free, help_text, **labels)
+            metrics.gauge("node_load1", node.heartbeat.load, "One-minute load average of a node.", **labels)

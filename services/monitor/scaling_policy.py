@@ -7,198 +7,217 @@ import statistics
 from collections.abc import Mapping, Sequence
 
 from reknit.config.scaling_goal import Goal
-from reknit.events import Event, JobScaled, NodesAsked, WorkerHeartbeat
+from reknit.events import Event, JobScaled, NodesRequested, WorkerHeartbeat
 from reknit.status.status import Status
 
 # -------------------------------------------------------------------------------------------------- The step time model
-# A step has a fixed number of slots, so it is only faster where the busiest worker has fewer of them: 8 slots take as
-# long on 5 workers as on 4. What a step takes beyond its slots (the ring, the optimizer) is measured for each number of
-# workers that the run had, and taken from the nearest of them for the others. It is forgotten after some hours: a
-# network that is busy by day is not at night.
+# A step has a fixed number of slots, so more workers help only if the busiest worker gets fewer slots: 8 slots take as
+# long on 5 workers as on 4. The remaining overhead of a step (all-reduce and optimizer) is measured for each worker
+# count that the run has had. Other counts use the nearest measurement. Measurements expire, because network load varies
+# during the day.
 
 
-INERTIA = 0.9  # share of what was known that a new measurement leaves
-FORGOTTEN = 6 * 3600.0  # seconds after which a measurement says nothing any more
+SMOOTHING = 0.9  # Weight of the previous value in the exponential moving averages.
+MEASUREMENT_TTL = 6 * 3600.0  # Seconds after which an overhead measurement expires.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StepTimeModel:
-    """What was measured in one run."""
+    """Predicts the step time of a run for any number of workers, from measured compute times and overheads."""
 
-    slots: int = 0  # of a step
-    slot_seconds: float = 0.0  # that a worker computes one; 0: nothing was measured yet
-    # workers -> seconds of a step beyond its slots, and when that was measured last (monotonic seconds).
-    rests: Mapping[int, tuple[float, float]] = dataclasses.field(default_factory=dict)
+    slots: int = 0  # Slots per step.
+    slot_seconds: float = 0.0  # Compute time per slot, or 0 before the first measurement.
+    # For each worker count, the overhead per step in seconds and the monotonic time of its latest measurement.
+    overheads: Mapping[int, tuple[float, float]] = dataclasses.field(default_factory=dict)
 
-    def measured(self, pulses: Sequence[WorkerHeartbeat], slots: int, now: float) -> StepTimeModel:
-        """Take in what the workers of a steady ring tell."""
-        active = [p for p in pulses if p.slots > 0 and p.compute_seconds > 0 and p.step_seconds > 0]
+    def measured(self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float) -> StepTimeModel:
+        """Return the step time model updated with the timings in worker heartbeats.
+
+        Call this only if no worker has joined or left recently.
+        """
+        active = [p for p in heartbeats if p.slots > 0 and p.compute_seconds > 0 and p.step_seconds > 0]
         if not active or slots <= 0:
             return self
-        usual = statistics.median(p.compute_seconds for p in active)
-        own = self.slot_seconds or usual
-        own = INERTIA * own + (1 - INERTIA) * usual
+        median_seconds = statistics.median(p.compute_seconds for p in active)
+        slot_seconds = self.slot_seconds or median_seconds
+        slot_seconds = SMOOTHING * slot_seconds + (1 - SMOOTHING) * median_seconds
         workers = len(active)
-        beyond = max(0.0, statistics.median(p.step_seconds for p in active) - most_slots(slots, workers) * usual)
-        rests = {n: (seconds, at) for n, (seconds, at) in self.rests.items() if now - at < FORGOTTEN}
-        known, _ = rests.get(workers, (beyond, now))
-        return StepTimeModel(slots, own, rests | {workers: (INERTIA * known + (1 - INERTIA) * beyond, now)})
+        overhead = max(
+            0.0,
+            statistics.median(p.step_seconds for p in active) - max_slots_per_worker(slots, workers) * median_seconds,
+        )
+        overheads = {n: (seconds, at) for n, (seconds, at) in self.overheads.items() if now - at < MEASUREMENT_TTL}
+        known, _ = overheads.get(workers, (overhead, now))
+        return StepTimeModel(
+            slots, slot_seconds, overheads | {workers: (SMOOTHING * known + (1 - SMOOTHING) * overhead, now)}
+        )
 
     def step_seconds(self, workers: int) -> float:
-        """Return the seconds of a step."""
-        nearest = min(self.rests, key=lambda n: (abs(n - workers), n), default=0)
-        return most_slots(self.slots, workers) * self.slot_seconds + self.rests.get(nearest, (0.0, 0.0))[0]
+        """Return the predicted duration of a step with `workers` workers, in seconds."""
+        nearest = min(self.overheads, key=lambda n: (abs(n - workers), n), default=0)
+        return (
+            max_slots_per_worker(self.slots, workers) * self.slot_seconds + self.overheads.get(nearest, (0.0, 0.0))[0]
+        )
 
     def efficiency(self, workers: int) -> float:
-        """Return the share of their time in which so many workers do what one alone would do."""
+        """Return the predicted parallel efficiency: the speedup over a single worker, divided by `workers`."""
         return self.step_seconds(1) / (workers * self.step_seconds(workers))
 
     def useful(self, least: int, most: int) -> list[int]:
-        """Return the numbers of workers in these bounds of which none could be left out without a slower step."""
+        """Return the worker counts from `least` to `most` that are worth considering for autoscaling.
+
+        These are `least` and each count at which a step is faster than with one worker fewer.
+        """
         return [
             n
             for n in range(least, min(most, self.slots) + 1)
-            if n == least or most_slots(self.slots, n) < most_slots(self.slots, n - 1)
+            if n == least or max_slots_per_worker(self.slots, n) < max_slots_per_worker(self.slots, n - 1)
         ]
 
 
-def most_slots(slots: int, workers: int) -> int:
-    """Return how many slots the busiest worker has."""
+def max_slots_per_worker(slots: int, workers: int) -> int:
+    """Return the number of micro-batches that the busiest worker computes per step."""
     return -(-slots // workers)
 
 
 # ------------------------------------------------------------------------------------------- The scaling state of a run
 
 
-MANUAL_OVERRIDE_SECONDS = 600.0  # seconds for which the number that a person asked for stands
+MANUAL_OVERRIDE_SECONDS = 600.0  # Seconds for which autoscaling is suspended after a user scales the job.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ScalingState:
-    """Of one run."""
+    """The autoscaler's state for one run: its step time model and the latest scaling requests."""
 
     speed: StepTimeModel = dataclasses.field(default_factory=StepTimeModel)
-    by_hand: float = float("-inf")  # when a person scaled the job last, by the broker's clock
-    wanted: int = 0  # workers that the job was scaled to by itself; 0: a person did it last, or nobody
-    asked: NodesAsked | None = None  # how many nodes were asked for last
+    manually_scaled_at: float = float("-inf")  # When a user last scaled the job, on the broker's clock.
+    wanted: int = 0  # Worker count that the autoscaler last set, or 0 if there is none or a user has overridden it.
+    asked: NodesRequested | None = None  # The latest request for nodes.
     asked_at: float = 0.0
-    asked_seq: int = 0  # stream sequence of that, what the next one is compared with
+    asked_seq: int = 0  # Stream sequence of that request, for the compare-and-set of the next one.
 
-    def see(self, event: Event, before: Status, after: Status, at: float, seq: int) -> ScalingState:
-        """Take in one event of the log, with the status before and after it; `at`: when, by the broker's clock."""
+    def apply(self, event: Event, before: Status, after: Status, at: float, seq: int) -> ScalingState:
+        """Return the autoscaler's state updated with one event, given the job status before and after it.
+
+        `at` is the event's time on the broker's clock.
+        """
         if after.run != before.run:
             return ScalingState(asked_seq=self.asked_seq)
         match event:
             case JobScaled(alert=alert):
                 return dataclasses.replace(
-                    self, wanted=event.workers if alert else 0, by_hand=self.by_hand if alert else at
+                    self,
+                    wanted=event.workers if alert else 0,
+                    manually_scaled_at=self.manually_scaled_at if alert else at,
                 )
-            case NodesAsked():
+            case NodesRequested():
                 return dataclasses.replace(self, asked=event, asked_at=at, asked_seq=max(seq, self.asked_seq))
         return self
 
-    def measured(self, pulses: Sequence[WorkerHeartbeat], slots: int, now: float) -> ScalingState:
-        """Take in what the workers of a steady ring tell."""
-        speed = self.speed.measured(pulses, slots, now)
+    def measured(self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float) -> ScalingState:
+        """Return the autoscaler's state with its step time estimates updated from worker heartbeats."""
+        speed = self.speed.measured(heartbeats, slots, now)
         return self if speed is self.speed else dataclasses.replace(self, speed=speed)
 
 
 # --------------------------------------------------------------------------------------- Choosing the number of workers
-# A number that will do is kept: another one must be better by more than what measurements vary.
+# The thresholds add hysteresis: the worker count changes only if the improvement exceeds the measurement noise.
 
 
-SLACK = 0.05  # efficiency by which the present number may miss the goal; half of it must another one exceed it by
-RESERVE = 1.1  # times what a run should still need that must fit before its deadline
-PLENTY = 1.3  # the same before workers are given up
-CHEAPER = 0.95  # share of the present cost that another number must be below
+SLACK = 0.05  # Efficiency by which the current count may miss the goal. A larger count must beat it by half this.
+RESERVE = 1.1  # Safety factor on the predicted remaining time, which must fit before the deadline.
+SCALE_DOWN_RESERVE = 1.3  # The larger safety factor that applies before workers are released.
+COST_THRESHOLD = 0.95  # Another worker count must cost less than this fraction of the current cost.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bounds:
-    """Between what numbers to choose."""
+    """The current worker count of a job, and the range within which the autoscaler may choose."""
 
-    now: int  # workers at present
+    now: int  # The current number of workers.
     least: int
-    most: int  # that there is room for
-    a_node: int = 1  # workers that a node has room for
+    most: int  # The number of workers that the available nodes can run.
+    per_node: int = 1  # The number of workers that one node can run.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Choice:
-    """A number of workers, and why."""
+    """A recommended number of workers, with an explanation for the user."""
 
     workers: int
     reason: str
 
 
 def choose(goal: Goal, speed: StepTimeModel, bounds: Bounds, left: int, now: float) -> Choice | None:
-    """Return the number of workers that the job should have; None: it cannot be told, or the present one will do.
+    """Return the recommended number of workers, or None if the current number is adequate or nothing is measured yet.
 
     Args:
-        goal: what counts.
-        speed: as measured.
-        bounds: see there.
-        left: steps to the end of the run, 0 if that is not known.
-        now: seconds since the epoch.
+        goal: The job's `--autoscale` goal.
+        speed: The step time model of the run.
+        bounds: The current worker count and its allowed range.
+        left: The number of remaining steps, or 0 if unknown.
+        now: The current Unix time.
     """
     most = max(bounds.most, bounds.least)
     useful = speed.useful(bounds.least, most)
     if speed.slot_seconds <= 0 or not useful:
         return None
-    # who has too many or too few is judged as if it had the nearest number that there may be
-    present = min(max(bounds.now, bounds.least), most)
+    # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
+    current = min(max(bounds.now, bounds.least), most)
     match goal.kind:
         case "efficiency":
-            found = _efficient(goal.value, speed, useful, present)
+            found = _efficient(goal.value, speed, useful, current)
         case "deadline":
-            found = _in_time(goal.value - now, speed, useful, present, left)
+            found = _meet_deadline(goal.value - now, speed, useful, current, left)
         case _:
-            found = _cheapest(speed, useful, present, bounds.a_node)
-    if found is None and present != bounds.now:
-        found = Choice(present, f"there is room for {bounds.least} to {most} workers, and {bounds.now} are there")
+            found = _cheapest(speed, useful, current, bounds.per_node)
+    if found is None and current != bounds.now:
+        found = Choice(current, f"the job has {bounds.now} workers, but the allowed range is {bounds.least} to {most}")
     return found if found is not None and found.workers != bounds.now else None
 
 
-def _efficient(share: float, speed: StepTimeModel, useful: list[int], present: int) -> Choice | None:
-    """As many as work at this share of what each would do alone."""
-    more = [n for n in useful if n > present and speed.efficiency(n) >= share + SLACK / 2]
+def _efficient(share: float, speed: StepTimeModel, useful: list[int], current: int) -> Choice | None:
+    """Choose the largest worker count whose parallel efficiency is at least `share`."""
+    more = [n for n in useful if n > current and speed.efficiency(n) >= share + SLACK / 2]
     if more:
         n = max(more)
-        faster = speed.step_seconds(present) / speed.step_seconds(n)
+        faster = speed.step_seconds(current) / speed.step_seconds(n)
         return Choice(n, f"{n} workers would be {faster:.1f} times as fast, at {speed.efficiency(n):.0%} efficiency")
-    if speed.efficiency(present) >= share - SLACK:
+    if speed.efficiency(current) >= share - SLACK:
         return None
     n = max((n for n in useful if speed.efficiency(n) >= share), default=useful[0])
-    slower = speed.step_seconds(n) / speed.step_seconds(present)
-    own, other = speed.efficiency(present), speed.efficiency(n)
-    said = f"{present} workers have {own:.0%} efficiency; {n} would have {other:.0%}"
-    return Choice(n, said + (f" and take {slower:.1f} times as long" if slower > 1.05 else " and be as fast"))
+    slower = speed.step_seconds(n) / speed.step_seconds(current)
+    efficiency, other = speed.efficiency(current), speed.efficiency(n)
+    summary = f"{current} workers have {efficiency:.0%} efficiency; {n} would have {other:.0%}"
+    return Choice(n, summary + (f" and take {slower:.1f} times as long" if slower > 1.05 else " at the same speed"))
 
 
-def _in_time(seconds: float, speed: StepTimeModel, useful: list[int], present: int, left: int) -> Choice | None:
-    """As few as come to the end of the run before `seconds` are over."""
+def _meet_deadline(seconds: float, speed: StepTimeModel, useful: list[int], current: int, left: int) -> Choice | None:
+    """Choose the smallest worker count that completes the remaining steps within `seconds`."""
     if left <= 0:
         return None
-    needs = {n: left * speed.step_seconds(n) for n in {*useful, present}}
-    late = needs[present] * RESERVE > seconds
-    reserve = RESERVE if late else PLENTY
+    needs = {n: left * speed.step_seconds(n) for n in {*useful, current}}
+    late = needs[current] * RESERVE > seconds
+    reserve = RESERVE if late else SCALE_DOWN_RESERVE
     enough = [n for n in useful if needs[n] * reserve <= seconds]
-    n = min(enough, default=0) if enough else min(useful, key=lambda n: (needs[n], n)) if late else present
-    if (late and needs[n] >= needs[present]) or (not late and n > present):
+    n = min(enough, default=0) if enough else min(useful, key=lambda n: (needs[n], n)) if late else current
+    if (late and needs[n] >= needs[current]) or (not late and n > current):
         return None
-    there = f"{present} workers need {_hours(needs[present])} more, and there are {_hours(max(seconds, 0.0))}"
-    return Choice(n, f"{there}; {n} would need {_hours(needs[n])}")
+    remaining = _format_duration(max(seconds, 0.0))
+    summary = f"{current} workers need another {_format_duration(needs[current])}, and the deadline is in {remaining}"
+    return Choice(n, f"{summary}; {n} would need {_format_duration(needs[n])}")
 
 
-def _cheapest(speed: StepTimeModel, useful: list[int], present: int, a_node: int) -> Choice | None:
-    """As many as make a step cost the least time of whole nodes; of equals the fastest."""
-    cost = {n: -(-n // a_node) * speed.step_seconds(n) for n in {*useful, present}}
+def _cheapest(speed: StepTimeModel, useful: list[int], current: int, per_node: int) -> Choice | None:
+    """Choose the worker count with the lowest node time per step. Ties go to the faster count."""
+    cost = {n: -(-n // per_node) * speed.step_seconds(n) for n in {*useful, current}}
     n = min(useful, key=lambda n: (cost[n], -n))
-    if n == present or cost[n] > CHEAPER * cost[present]:
+    if n == current or cost[n] > COST_THRESHOLD * cost[current]:
         return None
-    share = cost[n] / cost[present]
-    return Choice(n, f"with {n} workers a step takes {share:.0%} of the nodes' time that it takes with {present}")
+    share = cost[n] / cost[current]
+    return Choice(n, f"with {n} workers, a step would use {share:.0%} of the node time that it uses with {current}")
 
 
-def _hours(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h" if seconds >= 5400 else f"{seconds / 60:.0f} min"

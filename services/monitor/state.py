@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from reknit.events import (
     Alert,
-    AnyPulse,
+    AnyHeartbeat,
     CheckpointRestored,
     EvaluationDiffers,
     Event,
@@ -21,7 +21,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.service_runner.reducer_types import ReducerInput
-from reknit.status.reducer import hear_all, see
+from reknit.status.reducer import apply_event, apply_heartbeats
 from reknit.status.status import Key, Status
 
 from .alerting import PendingAlerts
@@ -34,24 +34,24 @@ from .trends import HealthSignals
 # -------------------------------------------------------------------------------------------------- Unresolved failures
 
 
-_BACK = ("active", "spare")
+_PARTICIPATING = ("active", "spare")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Incidents:
-    """Worker -> its newest failure that is not healed, by kind; node -> all divergences of its workers."""
+    """The unresolved failures of each worker, and the history of diverged results on each node."""
 
     failed: Mapping[str, WorkerFailed] = dataclasses.field(default_factory=dict)
     exited: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
     diverged: Mapping[str, WorkerDiverged] = dataclasses.field(default_factory=dict)
     nodes_diverged: Mapping[str, tuple[WorkerDiverged, ...]] = dataclasses.field(default_factory=dict)
-    # first and newest step, of those in a row, of which a slot was not finite.
+    # The first and the latest of the consecutive steps in which a slot had non-finite values.
     not_finite: tuple[StepNotFinite, StepNotFinite] | None = None
-    # newest evaluation in which a worker got other values than the one before it.
+    # The latest evaluation for which two workers computed different results.
     differed: EvaluationDiffers | None = None
 
-    def see(self, event: Event, status: Status) -> Incidents:  # noqa: PLR0911 - a table
-        """Take in one event, with the status after it."""
+    def apply(self, event: Event, status: Status) -> Incidents:  # noqa: PLR0911 - One case per event type.
+        """Return the record of unresolved worker failures updated with one event, given the job status after it."""
         match event:
             case WorkerFailed():
                 return dataclasses.replace(self, failed={**self.failed, event.worker: event})
@@ -79,7 +79,7 @@ class Incidents:
                 diverged = {name: e for name, e in self.diverged.items() if name != event.worker}
                 return dataclasses.replace(self, diverged=diverged)
             case _:
-                return self._healed(status)
+                return self._without_recovered(status)
 
     def _finite_again(self, event: StepsCommitted | CheckpointRestored, status: Status) -> Incidents:
         assert self.not_finite is not None
@@ -88,57 +88,61 @@ class Incidents:
             return self
         return dataclasses.replace(self, not_finite=None)
 
-    def _healed(self, status: Status) -> Incidents:
+    def _without_recovered(self, status: Status) -> Incidents:
         if not self.failed and not self.exited and not self.diverged:
             return self
-        failed = {name: e for name, e in self.failed.items() if not _is_back(status, name, e.incarnation)}
-        exited = {name: e for name, e in self.exited.items() if not _is_back(status, name, e.incarnation)}
-        # another process has other memory, and received its state from the others
-        diverged = {name: e for name, e in self.diverged.items() if not _is_back(status, name, e.incarnation)}
+        failed = {name: e for name, e in self.failed.items() if not _was_replaced(status, name, e.incarnation)}
+        exited = {name: e for name, e in self.exited.items() if not _was_replaced(status, name, e.incarnation)}
+        # A replacement process has fresh memory and received its state from other workers, so it has not diverged.
+        diverged = {name: e for name, e in self.diverged.items() if not _was_replaced(status, name, e.incarnation)}
         new, old = (failed, exited, diverged), (self.failed, self.exited, self.diverged)
         if [len(m) for m in new] == [len(m) for m in old]:
             return self
         return dataclasses.replace(self, failed=failed, exited=exited, diverged=diverged)
 
 
-def _is_back(status: Status, name: str, incarnation: int) -> bool:
+def _was_replaced(status: Status, name: str, incarnation: int) -> bool:
     worker = status.workers.get(name)
-    return worker is not None and worker.incarnation > incarnation and worker.state in _BACK
+    return worker is not None and worker.incarnation > incarnation and worker.state in _PARTICIPATING
 
 
 # --------------------------------------------------------------------------------------------------- The state of a job
 
 
-FRESH = 3.0  # seconds for which a heartbeat says what a worker does now
-MOST_WAITING = 2000  # heartbeats that wait at most until they are taken in
-DEAF = 2.0  # seconds without a single heartbeat of anybody after which the monitor doubts its own hearing
+MAX_HEARTBEAT_AGE = 3.0  # Seconds for which a heartbeat is considered current.
+MAX_QUEUED = 2000  # Maximum number of heartbeats that are buffered before they are applied.
+OUTAGE_SECONDS = (
+    2.0  # After this many seconds without any heartbeat, the monitor assumes that its own connection is at fault.
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class View:
-    """One job."""
+    """Everything that the monitor knows about one job. The alert rules and the dashboard read this state."""
 
-    status: Status  # the fold of log and heartbeats
-    history: History = dataclasses.field(default_factory=History)  # what the page tells of the job's past
-    incidents: Incidents = dataclasses.field(default_factory=Incidents)  # failures whose worker is not back yet
-    signs: HealthSignals = dataclasses.field(
+    status: Status  # Derived from the event log and from heartbeats.
+    history: History = dataclasses.field(default_factory=History)  # The job's history, for the dashboard.
+    incidents: Incidents = dataclasses.field(default_factory=Incidents)  # Failures that are not resolved yet.
+    signals: HealthSignals = dataclasses.field(
         default_factory=HealthSignals
-    )  # figures over time that may come to a failure
-    scalings: ScalingState = dataclasses.field(default_factory=ScalingState)  # speeds, for the number of workers
-    provides: bool = False  # True: nodes can be had from a provider
-    me: str = ""  # unique name of this monitor: what it alone shall do
-    totals: Totals = dataclasses.field(default_factory=Totals)  # what is counted for Prometheus
-    book: PendingAlerts = dataclasses.field(
+    )  # Trends from which failures are predicted.
+    scalings: ScalingState = dataclasses.field(default_factory=ScalingState)  # The state of the autoscaler.
+    has_provider: bool = False  # Whether a node provider is configured.
+    instance_id: str = ""  # The unique name of this monitor instance, which identifies its own requests for nodes.
+    totals: Totals = dataclasses.field(default_factory=Totals)  # Counters for Prometheus.
+    pending_alerts: PendingAlerts = dataclasses.field(
         default_factory=PendingAlerts
-    )  # which findings wait to be raised or cleared
+    )  # Timers of the alerts that are about to be raised or cleared.
     muted: Muted = dataclasses.field(default_factory=dict)
-    waiting: tuple[tuple[AnyPulse, float], ...] = ()  # heartbeats that are heard and not taken in yet, each with when
-    listening: float | None = None  # monotonic seconds since when inputs are live, None while the log is replayed
-    heard: float = float("-inf")  # monotonic seconds of the newest heartbeat of anybody
-    looked: float = float("-inf")  # monotonic seconds when the rules were looked at last
-    due: bool = False  # events have come since that no rule has seen
-    ahead: float = 0.0  # the broker's clock, in which some events name a time, less ours
-    # monotonic seconds when a worker was seen to begin a micro-batch of an evaluation last.
+    waiting: tuple[
+        tuple[AnyHeartbeat, float], ...
+    ] = ()  # Heartbeats that are not applied yet, with their receive times.
+    listening: float | None = None  # Monotonic time at which the replay of the event log ended, or None during replay.
+    last_heartbeat: float = float("-inf")  # Monotonic time of the latest heartbeat from any process.
+    last_evaluation: float = float("-inf")  # Monotonic time at which the rules were last evaluated.
+    due: bool = False  # Whether events have arrived since the rules were last evaluated.
+    ahead: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
+    # Monotonic time at which a worker last started a micro-batch of an evaluation.
     evaluated: float = float("-inf")
 
     @property
@@ -148,56 +152,59 @@ class View:
 
     @property
     def raised(self) -> Mapping[Key, Alert]:
-        """Alerts that are raised, as the log says."""
+        """The active alerts, according to the event log."""
         return self.status.alerts
 
     def since_listening(self, now: float) -> float:
-        """Return for how many seconds heartbeats could be heard."""
+        """Return for how many seconds the monitor has been subscribed to live heartbeats."""
         return now - self.listening if self.listening is not None else 0.0
 
-    def deaf(self, now: float) -> bool:
-        """Return True if nobody at all is heard: then silence says nothing about one."""
-        return now - self.heard > DEAF
+    def heartbeats_stopped(self, now: float) -> bool:
+        """Return whether the monitor has stopped receiving heartbeats from all processes of the job.
+
+        This suggests a broker or network outage rather than the failure of individual workers.
+        """
+        return now - self.last_heartbeat > OUTAGE_SECONDS
 
     def fresh(self, now: float) -> list[WorkerHeartbeat]:
-        """Return the newest heartbeats of the world's members, of those heard lately."""
+        """Return the latest heartbeat of each member of the worker group that has sent one recently."""
         return [
-            w.pulse
+            w.heartbeat
             for w in self.status.members
-            if w.pulse is not None and w.heard is not None and now - w.heard <= FRESH
+            if w.heartbeat is not None and w.last_heartbeat is not None and now - w.last_heartbeat <= MAX_HEARTBEAT_AGE
         ]
 
 
-def with_event(view: View, event: Event, told: ReducerInput) -> View:
-    """Take in one event of the log."""
+def with_event(view: View, event: Event, item: ReducerInput) -> View:
+    """Return the monitor's state after applying one event from the event log."""
     before = view.status
-    status = see(before, event, told.now, told.wall, told.seq)
-    history = view.history.see(event, before, status, time=told.at or told.wall, trace=told.trace, source=told.source)
-    incidents = (view.incidents if status.run == before.run else Incidents()).see(event, status)
-    at = told.at or told.now + view.ahead
-    signs = view.signs.see(event, before, status, at)
-    scalings = view.scalings.see(event, before, status, at, told.seq)
-    totals = view.totals.see(event, before, status, told.wall)
+    status = apply_event(before, event, item.now, item.wall, item.seq)
+    history = view.history.apply(event, before, status, time=item.at or item.wall, trace=item.trace, source=item.source)
+    incidents = (view.incidents if status.run == before.run else Incidents()).apply(event, status)
+    at = item.at or item.now + view.ahead
+    signals = view.signals.apply(event, before, status, at)
+    scalings = view.scalings.apply(event, before, status, at, item.seq)
+    totals = view.totals.apply(event, before, status, item.wall)
     view = dataclasses.replace(view, status=status, history=history, incidents=incidents, totals=totals)
-    return dataclasses.replace(view, signs=signs, scalings=scalings)
+    return dataclasses.replace(view, signals=signals, scalings=scalings)
 
 
-def with_pulse(view: View, pulse: AnyPulse, now: float) -> View:
-    """Hear one heartbeat; it waits until the view is needed, as thousands come each second."""
-    view = dataclasses.replace(view, waiting=(*view.waiting, (pulse, now)), heard=now)
-    return view if len(view.waiting) < MOST_WAITING else up_to_date(view)
+def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
+    """Buffer one heartbeat. Heartbeats are applied in batches, because a large job sends thousands per second."""
+    view = dataclasses.replace(view, waiting=(*view.waiting, (heartbeat, now)), last_heartbeat=now)
+    return view if len(view.waiting) < MAX_QUEUED else up_to_date(view)
 
 
 def up_to_date(view: View) -> View:
-    """Take in the heartbeats that wait."""
+    """Return the monitor's state after applying all buffered heartbeats."""
     if not view.waiting:
         return view
-    status, signs, evaluated = hear_all(view.status, view.waiting), view.signs, view.evaluated
-    for pulse, now in view.waiting:
-        if isinstance(pulse, WorkerHeartbeat):
-            if pulse.worker not in status.workers:
+    status, signals, evaluated = apply_heartbeats(view.status, view.waiting), view.signals, view.evaluated
+    for heartbeat, now in view.waiting:
+        if isinstance(heartbeat, WorkerHeartbeat):
+            if heartbeat.worker not in status.workers:
                 continue
-            if pulse.phase == "evaluate":
-                evaluated = max(evaluated, now - pulse.in_phase)
-        signs = signs.hear(pulse, now)
-    return dataclasses.replace(view, status=status, signs=signs, evaluated=evaluated, waiting=())
+            if heartbeat.phase == "evaluate":
+                evaluated = max(evaluated, now - heartbeat.in_phase)
+        signals = signals.apply_heartbeat(heartbeat, now)
+    return dataclasses.replace(view, status=status, signals=signals, evaluated=evaluated, waiting=())

@@ -1,7 +1,7 @@
 """A time series that uses bounded memory by downsampling its older points.
 
-The newest points stay as they came. When there are too many, the older half is joined, four to one, and goes to the
-next level, which does the same. So a month takes some 3,000 points, and the last minutes are there second by second.
+The latest points are kept at full resolution. When a level is full, its older half is merged, four points into one, and
+moved to the next level. A month of data then needs about 3,000 points, while the last minutes remain exact.
 """
 
 from __future__ import annotations
@@ -10,51 +10,54 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import NamedTuple, TypeAlias
 
-KEPT = 256  # points that a level keeps when it hands on its older half, which is as long
-JOINED = 4  # points that become one
-BURST = 0.1  # seconds within which records are told together, after a change of the world: one point
-APART = 0.5  # seconds that two points must lie apart to tell a speed
+KEPT = 256  # A level is full at twice this many points, and then moves this many to the next level.
+JOINED = 4  # Number of points that are merged into one.
+BURST = 0.1  # Values within this many seconds form one point. Such bursts follow a membership change.
+MIN_RATE_INTERVAL = 0.5  # Minimum number of seconds between two points from which a rate is computed.
 
 
 class Point(NamedTuple):
-    """Some records, one after another."""
+    """The mean, minimum and maximum of one or more consecutive values of a time series."""
 
-    time: float  # of the newest, seconds since the epoch
-    step: int  # committed steps then
+    time: float  # Unix time of the latest value.
+    step: int  # Number of committed steps at that time.
     mean: float
     low: float
     high: float
-    weight: int = 1  # how many records
+    weight: int = 1  # Number of values that were merged.
 
 
 Series: TypeAlias = tuple[tuple[Point, ...], ...]
-"""Levels, the newest points first; within a level the oldest first."""
+"""A time series, stored as levels of decreasing resolution, with the most recent points in the first level.
+
+The points within a level are in chronological order.
+"""
 
 
 def add(curve: Series, time: float, step: int, value: float, burst: float = BURST) -> Series:
-    """Return the curve with one more record; time never goes back, whatever clocks say.
+    """Return the series with one more value. A timestamp that goes backward is clamped to the previous one.
 
-    `burst`: seconds within which records are one point; 0 for a value that holds until the next one.
+    Values that arrive within `burst` seconds are merged into one point. Use 0 for a step function.
     """
-    newest, *older = curve or ((),)
-    point = Point(max(time, newest[-1].time) if newest else time, step, value, value, value)
-    if newest and point.time - newest[-1].time < burst and newest[-1].weight < JOINED:
-        return ((*newest[:-1], join((newest[-1], point))), *older)
-    return _put(((*newest, point), *older), 0)
+    latest, *older = curve or ((),)
+    point = Point(max(time, latest[-1].time) if latest else time, step, value, value, value)
+    if latest and point.time - latest[-1].time < burst and latest[-1].weight < JOINED:
+        return ((*latest[:-1], join((latest[-1], point))), *older)
+    return _compact(((*latest, point), *older), 0)
 
 
-def _put(curve: Series, level: int) -> Series:
-    """Hand the older half of a level on if it is full."""
+def _compact(curve: Series, level: int) -> Series:
+    """Downsample the older half of a time series' resolution level into the next coarser level, if it is full."""
     points = curve[level]
     if len(points) < 2 * KEPT:
         return curve
     joined = tuple(join(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
     older = curve[level + 1] if level + 1 < len(curve) else ()
-    return _put((*curve[:level], points[KEPT:], (*older, *joined), *curve[level + 2 :]), level + 1)
+    return _compact((*curve[:level], points[KEPT:], (*older, *joined), *curve[level + 2 :]), level + 1)
 
 
 def join(points: Sequence[Point]) -> Point:
-    """Return one point for several neighbours."""
+    """Merge consecutive points of a time series into one point with their mean, minimum and maximum."""
     if len(points) == 1:
         return points[0]
     last, weight = points[-1], sum(p.weight for p in points)
@@ -63,7 +66,7 @@ def join(points: Sequence[Point]) -> Point:
 
 
 def between(curve: Series, since: float, until: float, most: int) -> list[Point]:
-    """Return the points of a time, the oldest first, joined so that there are no more than `most`."""
+    """Return the points of a time series in a time range, in order and downsampled to at most `most` points."""
     points = [p for level in reversed(curve) for p in level if since <= p.time <= until]
     if len(points) <= most:
         return points
@@ -72,7 +75,10 @@ def between(curve: Series, since: float, until: float, most: int) -> list[Point]
 
 
 def along_steps(points: Iterable[Point]) -> list[Point]:
-    """Return what holds at the end: where a run fell back, the steps that it did again count once."""
+    """Filter a time series so that its training steps strictly increase.
+
+    If steps were repeated after a checkpoint was restored, the latest values are kept.
+    """
     kept: list[Point] = []
     for point in reversed(list(points)):
         if not kept or point.step < kept[-1].step:
@@ -81,13 +87,13 @@ def along_steps(points: Iterable[Point]) -> list[Point]:
 
 
 def speed(points: Sequence[Point]) -> list[Point]:
-    """Return how fast a growing value grew, a second, from one point to the next."""
+    """Return the rate of increase per second between successive points of a cumulative series."""
     found: list[Point] = []
     before = points[0] if points else None
     for point in points[1:]:
         assert before is not None
-        if point.time - before.time >= APART:
-            each = max(point.high - before.high, 0.0) / (point.time - before.time)
-            found.append(Point(point.time, point.step, each, each, each, point.weight))
+        if point.time - before.time >= MIN_RATE_INTERVAL:
+            rate = max(point.high - before.high, 0.0) / (point.time - before.time)
+            found.append(Point(point.time, point.step, rate, rate, rate, point.weight))
             before = point
     return found

@@ -6,42 +6,45 @@ import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping
 
-from reknit.events import DrainAsked, Event, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.events import DrainRequested, Event, NodeHeartbeat, WorkerHeartbeat, WorldChanged
 from reknit.status.alerts import AlertType
 from reknit.status.status import Status
 
 # -------------------------------------------------------------------------------------------------------- Linear trends
 
 
-SAMPLE_INTERVAL = 2.0  # seconds between two samples
+SAMPLE_INTERVAL = 2.0  # Minimum number of seconds between two samples.
 MAX_SAMPLES = 90
-MIN_TREND_SECONDS = 8.0  # seconds that samples must span before they say anything at all
+MIN_TREND_SECONDS = 8.0  # Seconds that the samples must span before a slope is estimated.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Trend:
-    """Samples (monotonic seconds, value), the newest last."""
+    """A sliding window of (monotonic seconds, value) samples, oldest first, for estimating a linear trend."""
 
     samples: tuple[tuple[float, float], ...] = ()
 
     def add(self, now: float, value: float) -> Trend:
-        """Take in a measurement; too soon after the one before it changes nothing."""
+        """Return the trend with a new measurement added, or unchanged if the previous measurement is too recent."""
         if self.samples and now - self.samples[-1][0] < SAMPLE_INTERVAL:
             return self
         return Trend((*self.samples[-MAX_SAMPLES + 1 :], (now, value)))
 
     @property
     def span(self) -> float:
-        """Seconds between the oldest sample and the newest."""
+        """The number of seconds between the oldest and the latest measurement of the trend."""
         return self.samples[-1][0] - self.samples[0][0] if self.samples else 0.0
 
     @property
     def grown(self) -> float:
-        """How much the newest sample is above the oldest."""
+        """The increase in value from the oldest to the latest measurement of the trend."""
         return self.samples[-1][1] - self.samples[0][1] if self.samples else 0.0
 
     def slope(self) -> float:
-        """Return the growth a second by least squares; 0 if it is not known yet, or has all but stopped lately."""
+        """Return the trend's growth per second by linear regression.
+
+        The result is 0 if there are too few measurements or the growth has leveled off.
+        """
         if self.span < MIN_TREND_SECONDS or len(self.samples) < 4:
             return 0.0
         whole = _slope(self.samples)
@@ -49,9 +52,10 @@ class Trend:
 
 
 def runs_out(left: float, span: float, soon: float) -> bool:
-    """True if what lasts for `left` seconds more is about to run out, as far as growth over `span` seconds can tell.
+    """Return whether a resource that is predicted to last `left` more seconds should raise an alert.
 
-    A minute of growth is believed for `soon` seconds ahead; a shorter one for three times as long as it lasts.
+    A trend observed for a `span` of at least a minute is extrapolated `soon` seconds ahead. A shorter trend is
+    extrapolated for only three times its span.
     """
     return left < (soon if span >= 60.0 else 3.0 * span)
 
@@ -63,46 +67,52 @@ def _slope(samples: tuple[tuple[float, float], ...]) -> float:
 # ------------------------------------------------------------------------------------------------- The signals of a run
 
 
-LINK_FAILURE_WINDOW = 600.0  # seconds for which a broken link counts
-NOTED = 1.5  # times the median of the others, from which on a slow worker is watched
+LINK_FAILURE_WINDOW = 600.0  # Seconds for which a broken connection is remembered.
+SLOWNESS_THRESHOLD = 1.5  # A worker is tracked once its compute time reaches this multiple of the median of the others.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LinkFailure:
-    """A link between workers of two nodes broke while both lived."""
+    """A connection between workers on two nodes that broke while both workers were running."""
 
-    at: float  # seconds since the epoch by the broker's clock
-    one: str  # a node
+    at: float  # Unix time on the broker's clock.
+    one: str  # This field and `other` are the names of the two nodes.
     other: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HealthSignals:
-    """Of one run."""
+    """The trends and connection failures of one run, from which alert rules predict failures."""
 
-    # bytes of each worker that trains; a new incarnation begins a new one.
+    # Resident bytes of each training worker. The trend is reset when the worker restarts.
     memory: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
-    # node -> bytes used on its disk, less an unknown constant.
+    # Used disk space of each node in bytes, offset by an unknown constant.
     disks: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
-    # slow worker -> how many times as long as the others it computes.
+    # For each slow worker, the ratio of its compute time to that of the other workers.
     slowness: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
     breaks: tuple[LinkFailure, ...] = ()
-    replaced: frozenset[str] = frozenset()  # nodes on which a worker was replaced as it got slower
+    replaced: frozenset[str] = frozenset()  # Nodes on which a worker was replaced because it kept slowing down.
 
-    def hear(self, pulse: WorkerHeartbeat | NodeHeartbeat, now: float) -> HealthSignals:
-        """Take in one heartbeat; what a worker takes before it trains is no growth."""
-        if isinstance(pulse, NodeHeartbeat):
-            known = self.disks.get(pulse.node, Trend())
-            trend = known.add(now, -pulse.disk_free) if pulse.disk_free > 0 else known
-            return self if trend is known else dataclasses.replace(self, disks={**self.disks, pulse.node: trend})
-        if pulse.rss <= 0 or not pulse.current or pulse.phase in ("starting", "learn"):
+    def apply_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat, now: float) -> HealthSignals:
+        """Update the memory and disk usage trends from one heartbeat.
+
+        Memory that a worker allocates while starting or syncing does not count as growth.
+        """
+        if isinstance(heartbeat, NodeHeartbeat):
+            known = self.disks.get(heartbeat.node, Trend())
+            trend = known.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else known
+            return self if trend is known else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
+        if heartbeat.rss <= 0 or not heartbeat.current or heartbeat.phase in ("starting", "sync"):
             return self
-        known = self.memory.get(pulse.worker, Trend())
-        trend = known.add(now, pulse.rss)
-        return self if trend is known else dataclasses.replace(self, memory={**self.memory, pulse.worker: trend})
+        known = self.memory.get(heartbeat.worker, Trend())
+        trend = known.add(now, heartbeat.rss)
+        return self if trend is known else dataclasses.replace(self, memory={**self.memory, heartbeat.worker: trend})
 
-    def see(self, event: Event, before: Status, after: Status, at: float) -> HealthSignals:
-        """Take in one event of the log, with the status before and after it; `at`: when, by the broker's clock."""
+    def apply(self, event: Event, before: Status, after: Status, at: float) -> HealthSignals:
+        """Update the failure prediction data with one event, given the job status before and after it.
+
+        `at` is the event's time on the broker's clock.
+        """
         if after.run != before.run:
             return HealthSignals()
         match event:
@@ -110,14 +120,18 @@ class HealthSignals:
                 nodes = {m.worker: m.node for m in event.members}
                 recent = (b for b in self.breaks if at - b.at < LINK_FAILURE_WINDOW)
                 return dataclasses.replace(self, breaks=(*recent, *_broken_in(event, nodes, at)))
-            case DrainAsked(replace=True, target=target) if _was_slow(event) and target in after.workers:
+            case DrainRequested(replace=True, target=target) if _was_slow(event) and target in after.workers:
                 return dataclasses.replace(self, replaced=self.replaced | {after.workers[target].node})
-        anew = [w for w in self.memory if _incarnation(before, w) != _incarnation(after, w)]
-        return self._without(anew) if anew else self
+        restarted = [w for w in self.memory if _incarnation(before, w) != _incarnation(after, w)]
+        return self._without(restarted) if restarted else self
 
     def compare(self, ratios: Mapping[str, float], now: float) -> HealthSignals:
-        """Take in how many times as long as the others each worker computes."""
-        slow = {w: self.slowness.get(w, Trend()).add(now, ratio) for w, ratio in ratios.items() if ratio >= NOTED}
+        """Record the ratio of each worker's compute time to that of the other workers."""
+        slow = {
+            w: self.slowness.get(w, Trend()).add(now, ratio)
+            for w, ratio in ratios.items()
+            if ratio >= SLOWNESS_THRESHOLD
+        }
         return dataclasses.replace(self, slowness=slow) if slow or self.slowness else self
 
     def _without(self, workers: Iterable[str]) -> HealthSignals:
@@ -126,7 +140,7 @@ class HealthSignals:
 
 
 def _broken_in(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tuple[LinkFailure, ...]:
-    """Return the links between two nodes that made a new world necessary although nobody was lost."""
+    """Return the broken connections between nodes that caused a membership change in which no worker was removed."""
     if world.removed or world.planned:
         return ()
     ends = {
@@ -137,7 +151,7 @@ def _broken_in(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tupl
     return tuple(LinkFailure(at, a, b) for a, b in sorted(ends))
 
 
-def _was_slow(event: DrainAsked) -> bool:
+def _was_slow(event: DrainRequested) -> bool:
     return event.alert.partition("/")[0] == AlertType.STRAGGLER_WORSENING.value.name
 
 

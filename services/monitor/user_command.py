@@ -1,4 +1,4 @@
-"""Runs a command of the user's: for alerts, and for further nodes."""
+"""Runs the user-configured commands that deliver alerts and provide nodes."""
 
 from __future__ import annotations
 
@@ -12,51 +12,56 @@ from pathlib import Path
 
 from reknit.config.child_process_env import ENDPOINT
 
-_SHOWN = 200  # characters of what a failed command said last
+_MAX_ERROR_LENGTH = 200  # Maximum number of characters of stderr in an error message.
 
 
 async def run(
-    words: Sequence[str], *, patience: float, told: bytes = b"", unset: Sequence[str] = (), **env: str
+    argv: Sequence[str], *, timeout_seconds: float, stdin: bytes = b"", unset: Sequence[str] = (), **env: str
 ) -> str:
-    """Run a command to its end and return what it has printed; what it leaves running goes on.
+    """Run a command and return its standard output. Background processes that it starts keep running.
 
     Args:
-        words: the program and its arguments.
-        patience: seconds that it may take.
-        told: what it reads from stdin.
-        unset: variables that it does not get.
-        env: further variables.
+        argv: The program and its arguments.
+        timeout_seconds: How long the command may run before it is killed.
+        stdin: The command's standard input.
+        unset: Environment variables to remove.
+        env: Environment variables to add.
 
     Raises:
-        OSError: it cannot be run, took too long and was ended, or ended with another code than 0; with its last words.
+        OSError: If the command cannot be started, times out, or exits with a nonzero code. In the last case, the
+            message includes the last line of stderr.
     """
-    name = Path(words[0]).name
-    # files, not pipes: what the command leaves running may keep them
-    with tempfile.TemporaryFile() as lines, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as said:
-        lines.write(told)
-        lines.seek(0)
+    name = Path(argv[0]).name
+    # Use files instead of pipes, which background processes of the command could keep open.
+    with (
+        tempfile.TemporaryFile() as input_file,
+        tempfile.TemporaryFile() as out,
+        tempfile.TemporaryFile() as error_file,
+    ):
+        input_file.write(stdin)
+        input_file.seek(0)
         try:
             process = await asyncio.create_subprocess_exec(
-                *words,
-                stdin=lines,
+                *argv,
+                stdin=input_file,
                 stdout=out,
-                stderr=said,
-                # the endpoint holds a password
+                stderr=error_file,
+                # The endpoint variable contains the broker's password.
                 env={key: value for key, value in os.environ.items() if key not in (ENDPOINT, *unset)} | env,
                 start_new_session=True,
             )
-        except ValueError as error:  # a null byte in what it is told
-            raise OSError(f"{name} cannot be run: {error}") from error
+        except ValueError as error:  # An argument contains a null byte.
+            raise OSError(f"failed to run {name}: {error}") from error
         try:
-            code = await asyncio.wait_for(process.wait(), patience)
+            code = await asyncio.wait_for(process.wait(), timeout_seconds)
         except TimeoutError:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
-            raise OSError(f"{name} took more than {patience:.0f} s and was ended") from None
+            raise OSError(f"{name} timed out after {timeout_seconds:.0f} s and was killed") from None
         if code:
-            said.seek(0)
-            last = said.read().decode(errors="replace").strip().rpartition("\n")[2][:_SHOWN]
-            raise OSError(f"{name} ended with {code}" + (f": {last}" if last else ""))
+            error_file.seek(0)
+            last = error_file.read().decode(errors="replace").strip().rpartition("\n")[2][:_MAX_ERROR_LENGTH]
+            raise OSError(f"{name} exited with code {code}" + (f": {last}" if last else ""))
         out.seek(0)
         return out.read().decode(errors="replace")

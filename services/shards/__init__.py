@@ -1,1 +1,1 @@
-"""Decides who computes what: turns a world into slot ranges."""
+"""The shards service, which assigns micro-batches and leased work items to workers."""

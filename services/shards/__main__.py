@@ -1,4 +1,4 @@
-"""`python -m reknit.services.shards`."""
+"""Entry point of `python -m reknit.services.shards`."""
 
 from .app import main
 

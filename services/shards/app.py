@@ -1,15 +1,17 @@
-"""The process: the reducer on the bus."""
+"""The shards service's process, which runs the reducer."""
 
 from __future__ import annotations
 
 from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import decide
-from .state import View
+from .state import ShardsState
 
 
 def main() -> None:
     """Run the service until SIGTERM."""
-    about = "decides which worker computes which part of a step"
-    service = Service(name="shards", about=about, initial=View, decide=decide, tick=0.25, pulses=True, span="plan")
+    about = "assigns micro-batches and leased work items to workers"
+    service = Service(
+        name="shards", about=about, initial=ShardsState, decide=decide, tick=0.25, heartbeats=True, span="plan"
+    )
     run_process(service.name, run_service(service))

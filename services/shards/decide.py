@@ -1,8 +1,8 @@
-"""The shards service's reducer, which assigns slots to workers and grants leases.
+"""The shards service's decision logic, which assigns micro-batches and leased work items to workers.
 
-Nothing is remembered of a publication but that it was asked for: the plan that counts is the one that comes back from
-the log. So a service that was killed between deciding and publishing decides again at its next input, and of two
-services one wins by compare-and-set on the plan log.
+A plan (an assignment of micro-batch slots to workers) takes effect only when the service reads it back from the event
+log. A service that was killed before publishing therefore decides again after its restart. If two instances decide at
+the same time, compare-and-set lets only one succeed.
 """
 
 from __future__ import annotations
@@ -22,90 +22,98 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.leases import state
+from reknit.leases import state as lease_state
 from reknit.runtime.formatting import counted
 from reknit.sampling.micro_batch_assignment import split
-from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_on_the_way
+from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_yet_requested
 
 from . import speed
-from .leases import share_out
+from .leases import grant_leases
 from .speed import by_speed, describe, expected_seconds, gain_of, relative_speeds
-from .state import Key, View, hear, key_of, see
+from .state import Key, ShardsState, apply_event, apply_heartbeat, key_of
 
 
-def decide(view: View, told: ReducerInput) -> Decision[View]:
-    """Take in one input; while the log is replayed nothing is asked for."""
-    event = told.event
+def decide(state: ShardsState, input_: ReducerInput) -> Decision[ShardsState]:
+    """Update a job's work assignment state with one event, heartbeat or timer tick, and return the events to publish.
+
+    Nothing is published while the event log is being replayed at startup.
+    """
+    event = input_.event
     if isinstance(event, WorkerHeartbeat):
-        return Decision(hear(view, event) if told.live else view)
+        return Decision(apply_heartbeat(state, event) if input_.live else state)
     if isinstance(event, NodeHeartbeat):
-        return Decision(view)
+        return Decision(state)
     if isinstance(event, Event):
-        view = see(view, event, told.seq, told.trace)
-        leases = state.see(view.leases, event)
-        if leases is not view.leases:
-            granted = told.seq if isinstance(event, LeaseGranted) else 0  # always another object then
-            view = dataclasses.replace(view, leases=leases, granted_seq=max(granted, view.granted_seq))
-    if not told.live or (view.over and not view.leases.leases):
-        return Decision(view)
-    plan, view = (None, view) if view.over else _wanted(view, told.now if isinstance(event, Tick) else None)
-    outs = [_out(view, plan)] if plan else []
-    outs += share_out(view.leases, view.job, view.granted_seq)
-    new, asked = not_on_the_way(outs, view.asked, told.now)
+        state = apply_event(state, event, input_.seq, input_.trace)
+        leases = lease_state.apply_event(state.leases, event)
+        if leases is not state.leases:
+            granted = input_.seq if isinstance(event, LeaseGranted) else 0  # A grant always creates a new object.
+            state = dataclasses.replace(state, leases=leases, granted_seq=max(granted, state.granted_seq))
+    if not input_.live or (state.over and not state.leases.leases):
+        return Decision(state)
+    plan, state = (None, state) if state.over else _next_plan(state, input_.now if isinstance(event, Tick) else None)
+    publications = [_plan_event(state, plan)] if plan else []
+    publications += grant_leases(state.leases, state.job, state.granted_seq)
+    new, requested = not_yet_requested(publications, state.requested_at, input_.now)
     reason = _reason(plan) if plan and any(out.event is plan for out in new) else ""
-    return Decision(dataclasses.replace(view, asked=asked), new, reason)
+    return Decision(dataclasses.replace(state, requested_at=requested), new, reason)
 
 
-def _wanted(view: View, tick: float | None) -> tuple[ShardsPlanned | None, View]:
-    """Return the plan that should be on the log and is not; `tick`: the time, if speed may be looked at now."""
-    world, course = view.world, view.course
-    if world is None or world.status != "running" or course is None or not world.members:
-        return None, view
-    chosen = _eligible_in(world, view.current, view.leaving, view.least)
-    present = view.plan if view.plan is not None and view.plan.generation == world.generation else None
+def _next_plan(state: ShardsState, tick: float | None) -> tuple[ShardsPlanned | None, ShardsState]:
+    """Return a new assignment of micro-batches to workers, if one is needed, and the service's updated state.
+
+    `tick` is the current time if a timer triggered the call, and ``None`` otherwise.
+    """
+    world, sample_schedule = state.world, state.sample_schedule
+    if world is None or world.status != "running" or sample_schedule is None or not world.members:
+        return None, state
+    chosen = _eligible_in(world, state.current, state.leaving, state.min_nodes)
+    present = state.plan if state.plan is not None and state.plan.generation == world.generation else None
     if present is None:
-        ranges = _split(view, course.slots, chosen.workers)
-        return _plan(view, 1, ranges, f"generation {world.generation}", chosen), view
+        ranges = _split(state, sample_schedule.slots, chosen.workers)
+        return _plan(state, 1, ranges, f"generation {world.generation}", chosen), state
     planned = tuple(r.worker for r in present.ranges)
     if chosen.workers != planned and not chosen.forced:
-        ranges = _split(view, course.slots, chosen.workers)
-        return _plan(view, present.version + 1, ranges, _difference(planned, chosen.workers), chosen), view
-    if tick is None or tick - view.pace.checked_at < speed.CHECK_SECONDS:
-        return None, view
-    return _faster(view, present, chosen, tick)
+        ranges = _split(state, sample_schedule.slots, chosen.workers)
+        return _plan(state, present.version + 1, ranges, _difference(planned, chosen.workers), chosen), state
+    if tick is None or tick - state.tracker.checked_at < speed.CHECK_SECONDS:
+        return None, state
+    return _rebalance(state, present, chosen, tick)
 
 
-def _faster(view: View, present: ShardsPlanned, chosen: Eligible, now: float) -> tuple[ShardsPlanned | None, View]:
-    """Look at the measured speed; after enough checks that promise enough, return a plan that follows it."""
-    assert view.world is not None
-    if not {r.worker for r in present.ranges if r.end > r.first} <= view.seconds.keys():
-        return None, dataclasses.replace(view, pace=view.pace.check(0.0, now))
-    members = view.world.members
-    expected = expected_seconds(view.speeds, members, view.seconds)
+def _rebalance(
+    state: ShardsState, present: ShardsPlanned, chosen: Eligible, now: float
+) -> tuple[ShardsPlanned | None, ShardsState]:
+    """Reassign micro-batches according to the measured worker speeds, once several checks in a row predict a gain."""
+    assert state.world is not None
+    if not {r.worker for r in present.ranges if r.end > r.first} <= state.seconds.keys():
+        return None, dataclasses.replace(state, tracker=state.tracker.check(0.0, now))
+    members = state.world.members
+    expected = expected_seconds(state.speeds, members, state.seconds)
     seconds = {r.worker: expected[r.worker] for r in present.ranges}
     better = by_speed(present.slots, seconds)
-    speed = view.pace.check(gain_of(present.ranges, better, seconds), now)
-    if speed.promising < speed.patience:
-        return None, dataclasses.replace(view, pace=speed)
+    speed = state.tracker.check(gain_of(present.ranges, better, seconds), now)
+    if speed.promising < speed.required_checks:
+        return None, dataclasses.replace(state, tracker=speed)
     reason = describe(present.ranges, better, seconds)
-    speeds = relative_speeds(view.speeds, members, view.seconds)
-    view = dataclasses.replace(view, pace=speed.changed())
-    return _plan(view, present.version + 1, better, reason, chosen, speeds=speeds), view
+    speeds = relative_speeds(state.speeds, members, state.seconds)
+    state = dataclasses.replace(state, tracker=speed.changed())
+    return _plan(state, present.version + 1, better, reason, chosen, speeds=speeds), state
 
 
-def _split(view: View, slots: int, workers: Sequence[str]) -> tuple[Range, ...]:
-    """Split evenly, or by the speeds that are known if that is worth it."""
+def _split(state: ShardsState, slots: int, workers: Sequence[str]) -> tuple[Range, ...]:
+    """Divide a step's micro-batches among workers evenly, or by their known speeds if that is much faster."""
     even = split(slots, workers)
-    if not view.speeds or view.world is None:
+    if not state.speeds or state.world is None:
         return even
-    expected = speed.expected_seconds(view.speeds, view.world.members, {})
+    expected = speed.expected_seconds(state.speeds, state.world.members, {})
     seconds = {worker: expected[worker] for worker in workers}
     better = speed.by_speed(slots, seconds)
-    return better if speed.gain_of(even, better, seconds) > speed.LEAST_GAIN else even
+    return better if speed.gain_of(even, better, seconds) > speed.MIN_GAIN else even
 
 
 def _plan(
-    view: View,
+    state: ShardsState,
     version: int,
     ranges: tuple[Range, ...],
     why: str,
@@ -113,7 +121,7 @@ def _plan(
     *,
     speeds: Mapping[str, float] | None = None,
 ) -> ShardsPlanned:
-    assert view.world is not None
+    assert state.world is not None
     idle = sum(r.first == r.end for r in ranges)
     slots = ranges[-1].end
     notes = [f"{counted(len(ranges), 'worker')}, {slots} slots"]
@@ -121,11 +129,11 @@ def _plan(
         none = f"{counted(idle, 'worker')} {'has' if idle == 1 else 'have'} no slots"
         notes = [f"{none}: {notes[0]}; {'it is a spare' if idle == 1 else 'they are spares'}"]
     if not speeds and ranges != split(slots, [r.worker for r in ranges]):
-        notes.append("by the speeds that are known")
+        notes.append("weighted by known speeds")
     if chosen.forced:
-        notes.append("nobody else can take the slots")
+        notes.append("no active worker is eligible")
     return ShardsPlanned(
-        generation=view.world.generation,
+        generation=state.world.generation,
         version=version,
         slots=slots,
         ranges=ranges,
@@ -136,18 +144,18 @@ def _plan(
 
 def _difference(planned: tuple[str, ...], chosen: tuple[str, ...]) -> str:
     before, after = set(planned), set(chosen)
-    come = [w for w in chosen if w not in before]
+    added = [w for w in chosen if w not in before]
     gone = [w for w in planned if w not in after]
-    parts = [f"{', '.join(come)} caught up"] * bool(come) + [f"no more slots for {', '.join(gone)}"] * bool(gone)
-    return "; ".join(parts) or "another order"
+    parts = [f"{', '.join(added)} caught up"] * bool(added) + [f"no more slots for {', '.join(gone)}"] * bool(gone)
+    return "; ".join(parts) or "the ring order changed"
 
 
-def _out(view: View, plan: ShardsPlanned) -> Publication:
+def _plan_event(state: ShardsState, plan: ShardsPlanned) -> Publication:
     digest = xxhash.xxh3_64_hexdigest(repr([(r.worker, r.first, r.end) for r in plan.ranges]).encode())
-    id_ = f"plan/{view.job}/{plan.generation}/{plan.version}/{digest}"
-    # only the first plan belongs to the change of the world; one by speed may come hours later
-    trace = view.world_trace if plan.version == 1 else ""
-    return Publication(plan, id_, expect_last=view.plan_seq, trace=trace)
+    id_ = f"plan/{state.job}/{plan.generation}/{plan.version}/{digest}"
+    # Only the first plan is part of the membership change's trace. A rebalancing may follow hours later.
+    trace = state.world_trace if plan.version == 1 else ""
+    return Publication(plan, id_, expect_last=state.plan_seq, trace=trace)
 
 
 def _reason(plan: ShardsPlanned) -> str:
@@ -160,44 +168,43 @@ def _reason(plan: ShardsPlanned) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Eligible:
-    """The outcome."""
+    """The workers that may be assigned micro-batches."""
 
-    workers: tuple[str, ...]  # who may hold slots, in ring order; empty only for a world without members
-    forced: bool = False  # True if nobody qualified and the best there is was taken
-    notes: tuple[str, ...] = ()  # why others have no slots, in words
+    workers: tuple[str, ...]  # In ring order. Empty only if there are no members.
+    forced: bool = False  # Whether no worker qualified, so that a fallback group was chosen.
+    notes: tuple[str, ...] = ()  # Explanations of why the other members get no slots.
 
 
-def _eligible_in(world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], least: int = 1) -> Eligible:
-    """Choose the members that may hold slots: active, current, not leaving.
+def _eligible_in(world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], min_nodes: int = 1) -> Eligible:
+    """Choose the workers that may be assigned micro-batches: active ones that are synced and not leaving.
 
-    Where fewer than `least` nodes stay, those that leave keep their slots: they go on until a checkpoint is on disk,
-    and who has no slots has no say in the ring about that.
+    If too few nodes would remain, leaving workers keep their micro-batches. They must continue until a checkpoint is
+    saved, and only workers with micro-batches take part in that decision.
 
-    A plan is never empty: if nobody qualifies, spares that hold state are taken, then those that leave (they compute
-    until they are out), then learners.
+    If no worker qualifies, the fallbacks are synced spares, then leaving workers, then syncing workers.
     """
 
-    def going(member: Member) -> bool:
+    def departing(member: Member) -> bool:
         return key_of(member) in leaving or member.worker in world.leaving
 
     holders = [m for m in world.members if key_of(m) in current]
-    staying = [m for m in holders if not going(m)]
-    if staying and len({m.node for m in staying}) < least:
+    staying = [m for m in holders if not departing(m)]
+    if staying and len({m.node for m in staying}) < min_nodes:
         staying = holders
     active = [m for m in staying if m.role == "active"]
     choice = next((group for group in (active, staying, holders, list(world.members)) if group), [])
     workers = tuple(m.worker for m in choice)
     chosen = frozenset(workers)
-    left_out = [m for m in world.members if m.worker not in chosen]
-    gone = frozenset(key_of(m) for m in left_out if going(m))
-    return Eligible(workers, forced=not active, notes=_notes(left_out, current, gone))
+    excluded = [m for m in world.members if m.worker not in chosen]
+    gone = frozenset(key_of(m) for m in excluded if departing(m))
+    return Eligible(workers, forced=not active, notes=_notes(excluded, current, gone))
 
 
-def _notes(left_out: Sequence[Member], current: frozenset[Key], going: frozenset[Key]) -> tuple[str, ...]:
+def _notes(excluded: Sequence[Member], current: frozenset[Key], departing: frozenset[Key]) -> tuple[str, ...]:
     reasons = {
-        "learning": [m.worker for m in left_out if key_of(m) not in current],
-        "leaving": [m.worker for m in left_out if key_of(m) in going & current],
-        "spare": [m.worker for m in left_out if m.role == "spare" and key_of(m) in current - going],
+        "syncing": [m.worker for m in excluded if key_of(m) not in current],
+        "leaving": [m.worker for m in excluded if key_of(m) in departing & current],
+        "spare": [m.worker for m in excluded if m.role == "spare" and key_of(m) in current - departing],
     }
     return tuple(
         f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in reasons.items() if names

@@ -1,7 +1,7 @@
-"""Grants leased shards to the workers that have requested them, in turn and in fair shares.
+"""Distributes work items (shards) fairly among the workers that have requested them, in request order.
 
-One answer to all that wait goes on the log at a time: while it is under way others ask, and the next answers them all.
-So the log is written once for many shards, however many workers there are.
+Only one `lease.granted` event is in flight at a time, and the next one serves all requests that arrived meanwhile. The
+number of writes to the event log thus does not grow with the number of workers.
 """
 
 from __future__ import annotations
@@ -10,54 +10,55 @@ from collections.abc import Iterator
 
 from reknit.events import Grant, JobFinished, LeaseGranted, Spans
 from reknit.leases import ranges
-from reknit.leases.state import Lease, Leases, why_set_aside
+from reknit.leases.state import Lease, Leases, failed_shards
 from reknit.service_runner.reducer_types import Publication
 
-HOPELESS = 4
-"""Failures after which the run fails if no shard was ever done, or is in hand: it is the script, not the shards."""
-_NAMED = 5  # shards that were set aside and are named to each worker
+MAX_INITIAL_FAILURES = 4
+"""Number of failed work items after which the run fails, if no item has succeeded or is still in progress."""
+_NAMED = 5  # Maximum number of failed shards that a grant lists by name.
 
 
-def share_out(known: Leases, job: str, last: int) -> list[Publication]:
-    """Return what should be on the log and is not: an answer to workers that wait, or the end of a hopeless run.
+def grant_leases(known: Leases, job: str, last: int) -> list[Publication]:
+    """Return the event that assigns work items (shards) to waiting workers, or that fails the run if all items fail.
 
-    `last`: sequence of the newest answer, 0 if there is none.
+    The result is empty if there is nothing to publish. `last` is the event log sequence number of the latest
+    assignment, or 0.
     """
-    if known.outcome not in ("", "completed"):  # after the last step scripts go on, perhaps with shards
+    if known.outcome not in ("", "completed"):  # A script may still process shards after its last training step.
         return []
-    here = known.here
-    for name, lease in here.items():
+    current = known.current_leases
+    for name, lease in current.items():
         failures = [why for reasons in lease.failures.values() for why in reasons]
-        if len(failures) >= HOPELESS and not (lease.moved or lease.held or known.outcome):
-            reason = f"no shard of lease {name!r} was done, and {len(failures)} times one failed: {failures[-1]}"
+        if len(failures) >= MAX_INITIAL_FAILURES and not (lease.moved or lease.held or known.outcome):
+            reason = f"lease {name!r} had {len(failures)} failures and no completed shard; last error: {failures[-1]}"
             return [
                 Publication(JobFinished(run=known.run, outcome="failed", reason=reason), id=f"finished/{known.run}")
             ]
-    grants = tuple(grant for name, lease in here.items() for grant in _answers(name, lease))
+    grants = tuple(grant for name, lease in current.items() for grant in _grants(name, lease))
     if not grants:
         return []
     event = LeaseGranted(run=known.run, token=known.token + 1, grants=grants)
     return [Publication(event, id=f"lease/{job}/{event.token}", expect_last=last)]
 
 
-def _answers(name: str, lease: Lease) -> Iterator[Grant]:
+def _grants(name: str, lease: Lease) -> Iterator[Grant]:
     free, holding = lease.free, {held.holder for held in lease.held}
-    workers = len(holding | lease.asked.keys())
-    # whoever has nothing waits; the others only see to it that they need not
-    for holder in sorted(lease.asked, key=lambda holder: holder in holding):
+    workers = len(holding | lease.requests.keys())
+    # Serve idle workers first. The others are only prefetching.
+    for holder in sorted(lease.requests, key=lambda holder: holder in holding):
         worker, incarnation = holder
         if holder in lease.refused:
             yield Grant(lease=name, worker=worker, incarnation=incarnation, refused=lease.refused[holder])
         elif lease.over:
-            failed, count = why_set_aside(lease, _NAMED), ranges.size(lease.set_aside)
-            yield Grant(lease=name, worker=worker, incarnation=incarnation, failed=failed, set_aside=count)
+            failed, count = failed_shards(lease, _NAMED), ranges.size(lease.failed_shards)
+            yield Grant(lease=name, worker=worker, incarnation=incarnation, failed=failed, failed_count=count)
         elif rest := sum(map(ranges.size, free)):
-            # ever smaller pieces towards the end, so that nobody sits on many while others have none
-            taken = _first(free, min(lease.asked[holder], -(-rest // (2 * workers))))
+            # Grants shrink toward the end, so that no worker holds many shards while others are idle.
+            taken = _first(free, min(lease.requests[holder], -(-rest // (2 * workers))))
             free = tuple(ranges.minus(part, taken) for part in free)
             yield Grant(lease=name, worker=worker, incarnation=incarnation, shards=taken)
-    # what somebody has left waits for nobody's question, if there are workers that have a store of short ones
-    takers, left = sorted(lease.ahead - lease.asked.keys()), free[0]
+    # Returned shards go to prefetching workers immediately, without waiting for a request.
+    takers, left = sorted(lease.ahead - lease.requests.keys()), free[0]
     for number, (worker, incarnation) in enumerate(takers if left else ()):
         taken = ranges.take(left, -(-ranges.size(left) // (len(takers) - number)))
         left = ranges.minus(left, taken)
@@ -66,7 +67,7 @@ def _answers(name: str, lease: Lease) -> Iterator[Grant]:
 
 
 def _first(parts: tuple[Spans, ...], count: int) -> Spans:
-    """Return the first so many shards of several sets, those of the first set first."""
+    """Return the first `count` shard numbers from several sets of ranges, using up each set before the next."""
     taken: Spans = ()
     for part in parts:
         taken = ranges.union(taken, ranges.take(part, count - ranges.size(taken)))

@@ -1,4 +1,4 @@
-"""Estimates how fast each worker computes a slot, and decides when a new assignment of slots is worthwhile."""
+"""Estimates how fast each worker computes a micro-batch, and decides when to rebalance the micro-batches."""
 
 from __future__ import annotations
 
@@ -10,22 +10,25 @@ from reknit.events import Member, Range, WorkerHeartbeat
 from reknit.sampling.micro_batch_assignment import shares, split
 
 # ------------------------------------------------------------------------------------------------------ Prior estimates
-# By it a job on unequal machines is split well from its first step on, and a worker that takes another one's place has
-# its share at once. All of it is on the log: the newest word counts, and what is measured corrects it. A
-# speed is a number beside the others', 1: as most.
+# Prior estimates balance a job on heterogeneous machines from its first step, and give a replacement worker the right
+# share immediately. They come from node labels and from earlier plans in the event log, and the latest value wins.
+# Speeds are relative: a typical worker has speed 1.
 
 
-Speeds = Mapping[tuple[str, ...], float]  # (node,) or (node, worker) -> speed
+Speeds = Mapping[tuple[str, ...], float]  # Relative speed by (node,) or (node, worker).
 
 
 def with_node_label(speeds: Speeds, node: str, speed: float) -> Speeds:
-    """Take in what a node says of itself: it counts for all its workers."""
+    """Return the worker speed estimates after applying a node's `speed` label, which overrides earlier estimates."""
     return {key: known for key, known in speeds.items() if key[0] != node} | {(node,): speed}
 
 
 def with_measurements(speeds: Speeds, members: Sequence[Member], found: Mapping[str, float]) -> Speeds:
-    """Take in what a plan tells of its workers; one that its node has not had yet is taken to be like the others."""
-    if not found:  # as in most plans
+    """Return the worker speed estimates updated with measured speeds.
+
+    The median speed on each node becomes the estimate for new workers on that node.
+    """
+    if not found:  # Most plans contain no measurements.
         return speeds
     known, nodes = dict(speeds), dict[str, list[float]]()
     for member in members:
@@ -36,108 +39,114 @@ def with_measurements(speeds: Speeds, members: Sequence[Member], found: Mapping[
 
 
 def _known_speed(speeds: Speeds, member: Member) -> float:
-    """Return how fast a worker is known to be."""
+    """Return a worker's estimated speed relative to a typical worker, which has speed 1."""
     return speeds.get((member.node, member.worker), speeds.get((member.node,), 1.0))
 
 
 def expected_seconds(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> dict[str, float]:
-    """Return how long each member computes a slot: the measured `seconds`, or what its speed makes of the others'."""
-    usual = _usual(speeds, members, seconds)
-    return {m.worker: seconds.get(m.worker) or usual / _known_speed(speeds, m) for m in members}
+    """Return each worker's seconds per micro-batch: the measured value, or an estimate from its relative speed."""
+    baseline = _baseline_seconds(speeds, members, seconds)
+    return {m.worker: seconds.get(m.worker) or baseline / _known_speed(speeds, m) for m in members}
 
 
 def relative_speeds(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> dict[str, float]:
-    """Return the speeds of measured workers, in terms of those that are known."""
-    usual = _usual(speeds, members, seconds)
-    return {worker: float(f"{usual / took:.3g}") for worker, took in seconds.items()}
+    """Convert each worker's measured seconds per micro-batch to a relative speed, where a typical worker has 1."""
+    baseline = _baseline_seconds(speeds, members, seconds)
+    return {worker: float(f"{baseline / elapsed:.3g}") for worker, elapsed in seconds.items()}
 
 
-def _usual(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> float:
-    """Seconds that a worker of speed 1 computes a slot; 1 if nobody was measured, as only proportions count then."""
+def _baseline_seconds(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> float:
+    """Return the seconds per micro-batch of a worker with relative speed 1, or 1.0 if nothing has been measured."""
     found = [seconds[m.worker] * _known_speed(speeds, m) for m in members if m.worker in seconds]
     return statistics.median_low(found) if found else 1.0
 
 
 # --------------------------------------------------------------------------------------------------------- Measurements
-# Measured is a worker's own compute time a slot, never the step time: the ring makes all step times equal. A new split
-# must promise more than 10 % in several checks in a row; each change makes the next one wait longer, so a worker that
-# grows faster because it was given less does not make the plan swing.
+# The service measures each worker's compute time per slot, because the all-reduce makes all step times equal. A new
+# split must save more than 10% in several consecutive checks. Each change raises the number of required checks, which
+# prevents oscillation when a worker speeds up after getting less work.
 
 
-SMOOTHING = 0.2  # weight of one heartbeat (4 a second) in the moving mean: it forgets in about a second
+SMOOTHING = 0.2  # Weight of one heartbeat in the moving average. At 4 Hz, the average covers about one second.
 CHECK_SECONDS = 5.0
-LEAST_GAIN = 0.10  # part of the predicted step time that a new split must save
-LEAST_SECONDS = 0.001  # and the least saving in seconds: below it the measured times are noise
-PATIENCE = 3
-MOST_PATIENCE = 24
-STRAGGLES = 1.5  # A worker this many times slower than the median of the others is named
+MIN_GAIN = 0.10  # Minimum fraction of the predicted step time that a new split must save.
+MIN_SAVING = 0.001  # Minimum saving in seconds. Smaller differences are measurement noise.
+MIN_CHECKS = 3
+MAX_CHECKS = 24
+STRAGGLER_FACTOR = 1.5  # A worker that is this many times slower than the others' median is named as a straggler.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Pace:
-    """What is known of the workers' speed; made by heartbeats, so empty after a replay."""
+class SpeedTracker:
+    """Tracks the measured speed of each worker, and how consistently rebalancing would speed up training.
+
+    The data comes from heartbeats, so it is lost when the service restarts.
+    """
 
     seconds: Mapping[tuple[str, int], float] = dataclasses.field(
         default_factory=dict
-    )  # smoothed own compute seconds a slot
-    promising: int = 0  # checks in a row that promised enough
-    patience: int = PATIENCE  # how many of them are needed now
-    checked_at: float = float("-inf")  # monotonic seconds of the last check
+    )  # Smoothed compute seconds per slot, by worker and incarnation.
+    promising: int = 0  # Number of consecutive checks that predicted a sufficient gain.
+    required_checks: int = MIN_CHECKS  # Number of such checks that the next rebalancing requires.
+    checked_at: float = float("-inf")  # Time of the latest check, in monotonic seconds.
 
-    def observe(self, pulse: WorkerHeartbeat) -> Pace:
-        """Take in one heartbeat; one without slots or without a finished slot says nothing."""
-        if pulse.slots < 1 or pulse.compute_seconds <= 0:
+    def observe(self, heartbeat: WorkerHeartbeat) -> SpeedTracker:
+        """Update the moving average of a worker's compute time per micro-batch from its heartbeat, if it has one."""
+        if heartbeat.slots < 1 or heartbeat.compute_seconds <= 0:
             return self
-        key = (pulse.worker, pulse.incarnation)
-        before = self.seconds.get(key, pulse.compute_seconds)
-        mean = before + SMOOTHING * (pulse.compute_seconds - before)
+        key = (heartbeat.worker, heartbeat.incarnation)
+        before = self.seconds.get(key, heartbeat.compute_seconds)
+        mean = before + SMOOTHING * (heartbeat.compute_seconds - before)
         return dataclasses.replace(self, seconds={**self.seconds, key: mean})
 
-    def keep(self, keys: frozenset[tuple[str, int]]) -> Pace:
-        """Forget all others and begin to count checks anew (another world)."""
+    def keep(self, keys: frozenset[tuple[str, int]]) -> SpeedTracker:
+        """Discard the speed measurements of workers that are not in `keys`, and restart the wait before rebalancing."""
         kept = {key: value for key, value in self.seconds.items() if key in keys}
         return dataclasses.replace(self, seconds=kept, promising=0)
 
-    def check(self, gain: float, now: float) -> Pace:
-        """Note what a check promised (part of the step time)."""
-        promising = self.promising + 1 if gain > LEAST_GAIN else 0
-        calm = self.patience - 1 if promising == 0 else self.patience
-        return dataclasses.replace(self, promising=promising, patience=max(PATIENCE, calm), checked_at=now)
+    def check(self, gain: float, now: float) -> SpeedTracker:
+        """Record the fraction of the step time that rebalancing the micro-batches is currently predicted to save."""
+        promising = self.promising + 1 if gain > MIN_GAIN else 0
+        decayed = self.required_checks - 1 if promising == 0 else self.required_checks
+        return dataclasses.replace(self, promising=promising, required_checks=max(MIN_CHECKS, decayed), checked_at=now)
 
-    def changed(self) -> Pace:
-        """Note that the plan was changed for speed: the next change needs twice the patience."""
-        return dataclasses.replace(self, promising=0, patience=min(MOST_PATIENCE, 2 * self.patience))
+    def changed(self) -> SpeedTracker:
+        """Record that micro-batches were rebalanced, and double the wait before the next rebalancing."""
+        return dataclasses.replace(self, promising=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks))
 
 
 def by_speed(slots: int, seconds: Mapping[str, float]) -> tuple[Range, ...]:
-    """Split so that a step is done soonest, by the `seconds` that each worker, in ring order, computes a slot."""
+    """Return the assignment of micro-batches to workers that minimizes the step time.
+
+    `seconds` holds each worker's compute time per micro-batch, in ring order.
+    """
     return split(slots, list(seconds), shares(slots, list(seconds.values())))
 
 
 def predicted(ranges: Sequence[Range], seconds: Mapping[str, float]) -> float:
-    """Return the compute seconds of a step under these ranges."""
+    """Return the predicted compute time of a step, in seconds, for an assignment of micro-batches to workers."""
     return max((r.end - r.first) * seconds[r.worker] for r in ranges)
 
 
-def gain_of(now: Sequence[Range], then: Sequence[Range], seconds: Mapping[str, float]) -> float:
-    """Return which part of a step's compute time another split saves; 0 if it is only noise."""
-    before, after = predicted(now, seconds), predicted(then, seconds)
-    return (before - after) / before if before - after >= LEAST_SECONDS else 0.0
+def gain_of(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> float:
+    """Return the fraction of a step's compute time that a new micro-batch assignment saves; 0 if it is negligible."""
+    before, after = predicted(current, seconds), predicted(proposed, seconds)
+    return (before - after) / before if before - after >= MIN_SAVING else 0.0
 
 
-def describe(now: Sequence[Range], then: Sequence[Range], seconds: Mapping[str, float]) -> str:
-    """Say in words why the split changes: the slowest worker against the others, and what is won."""
-    before, after = predicted(now, seconds), predicted(then, seconds)
-    won = f"a step's compute time goes from {before * 1e3:.0f} to {after * 1e3:.0f} ms"
+def describe(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> str:
+    """Explain why micro-batches are reassigned, naming the straggler (if any) and the predicted time saving."""
+    before, after = predicted(current, seconds), predicted(proposed, seconds)
+    saving = f"compute time per step drops from {before * 1e3:.0f} to {after * 1e3:.0f} ms"
     slowest = max(seconds, key=lambda w: (seconds[w], w))
     others = [s for w, s in seconds.items() if w != slowest]
-    usual = statistics.median(others) if others else 0.0
-    if not others or seconds[slowest] < STRAGGLES * usual:
-        return f"the workers' measured speed: {won}"
-    had, gets = _count(now, slowest), _count(then, slowest)
+    baseline = statistics.median(others) if others else 0.0
+    if not others or seconds[slowest] < STRAGGLER_FACTOR * baseline:
+        return f"rebalanced by measured speed: {saving}"
+    had, gets = _count(current, slowest), _count(proposed, slowest)
     return (
-        f"{slowest} computes a slot in {seconds[slowest] * 1e3:.0f} ms, the others in {usual * 1e3:.0f} ms: "
-        f"{gets} of {then[-1].end} slots instead of {had}; {won}"
+        f"{slowest} takes {seconds[slowest] * 1e3:.0f} ms per slot and the others {baseline * 1e3:.0f} ms, so it "
+        f"gets {gets} of {proposed[-1].end} slots instead of {had}; {saving}"
     )
 
 

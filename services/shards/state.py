@@ -9,7 +9,7 @@ from reknit.config import labels
 from reknit.events import (
     AgentJoined,
     CheckpointRestored,
-    DrainAsked,
+    DrainRequested,
     Event,
     JobFinished,
     JobSubmitted,
@@ -23,23 +23,23 @@ from reknit.events import (
 )
 from reknit.leases.state import Leases
 from reknit.run import lifecycle
-from reknit.sampling.sample_order import SampleSchedule, known_course
+from reknit.sampling.sample_order import SampleSchedule, known_schedule
 
 from . import speed
-from .speed import Pace, with_node_label
+from .speed import SpeedTracker, with_node_label
 
 # ------------------------------------------------------------------------- Workers that hold the current training state
-# At a run's first world nobody has state, or all of it was lost: then every member is current, since all receive the
-# donor's state before they step. From then on a newcomer is a learner until it says `worker.caught_up` in its present
-# incarnation: before it enters a world, if it learned beside the ring, so that it has slots from its first step there;
-# or as a member. A restarted worker is a newcomer: what counts is (worker, incarnation), never the name alone.
+# If no member has the state, as in a run's first generation, all members count as current, because they all receive the
+# same state before their first step. Any later worker is syncing until its current incarnation publishes
+# `worker.caught_up`. If it syncs before it is admitted, it gets slots from its first step. A restarted worker must sync
+# again, so workers are identified by ID and incarnation.
 
 
-Key = tuple[str, int]  # (worker, incarnation)
+Key = tuple[str, int]  # Worker ID and incarnation.
 
 
 def key_of(member: Member) -> Key:
-    """Return the key of a member."""
+    """Return a member's worker ID and incarnation."""
     return member.worker, member.incarnation
 
 
@@ -47,146 +47,150 @@ def key_of(member: Member) -> Key:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class View:
-    """One job."""
+class ShardsState:
+    """The shards service's state for one job."""
 
-    job: str  # its name
-    run: str = ""  # the run that goes on; empty before the first
-    over: bool = False  # True once the run is finished
-    least: int = 1  # nodes without which it waits
-    world: WorldChanged | None = None  # the newest world of the run, None before the first
-    world_trace: str = ""  # traceparent of the world's publication
-    members: frozenset[Key] = frozenset()  # who is in the world
-    # worker -> its newest registration in this run.
+    job: str  # The job's name.
+    run: str = ""  # ID of the current run; empty before the first run.
+    over: bool = False  # Whether the run has finished.
+    min_nodes: int = 1  # The minimum number of nodes, below which the job pauses.
+    world: WorldChanged | None = None  # The run's latest membership.
+    world_trace: str = ""  # Traceparent of the latest membership change.
+    members: frozenset[Key] = frozenset()
+    # The latest registration of each worker in this run.
     registered: Mapping[str, WorkerRegistered] = dataclasses.field(default_factory=dict)
-    course: SampleSchedule | None = None  # the run's course; None until a member of a world told its terms
-    current: frozenset[Key] = frozenset()  # who holds current state, in the world or outside it
-    leaving: frozenset[Key] = frozenset()  # who asked, or was asked, to leave
-    plan: ShardsPlanned | None = None  # the newest plan of the run
-    # log sequence of the job's newest plan of any run, 0 if there is none: what a new one must follow.
+    sample_schedule: SampleSchedule | None = None  # The run's sample schedule, once a member has reported it.
+    current: frozenset[Key] = frozenset()  # Workers that have the current training state, including non-members.
+    leaving: frozenset[Key] = frozenset()  # Workers that are leaving or being drained.
+    plan: ShardsPlanned | None = None  # The run's latest assignment of slots.
+    # Stream sequence of the job's latest plan, for compare-and-set; 0 if there is none.
     plan_seq: int = 0
-    speeds: speed.Speeds = dataclasses.field(default_factory=dict)  # what is known of them, from earlier runs too
-    pace: Pace = dataclasses.field(default_factory=Pace)  # measured speed
-    leases: Leases = dataclasses.field(default_factory=Leases)  # shards that any worker takes
-    granted_seq: int = 0  # log sequence of the job's newest `lease.granted`: what a new one must follow
-    # id of a publication asked for -> monotonic time; it comes back from the log or is asked for again.
-    asked: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    speeds: speed.Speeds = dataclasses.field(default_factory=dict)  # Prior estimates, which outlive a run.
+    tracker: SpeedTracker = dataclasses.field(default_factory=SpeedTracker)  # Speed measurements from heartbeats.
+    leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
+    granted_seq: int = 0  # Stream sequence of the latest `lease.granted`, for compare-and-set.
+    # Monotonic time of each recent publication request, by publication ID.
+    requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     @property
     def seconds(self) -> dict[str, float]:
-        """Smoothed compute seconds a slot of the members of the world that were measured."""
+        """The smoothed compute time per micro-batch, in seconds, of each worker that has been measured."""
         members = self.world.members if self.world else ()
-        return {m.worker: self.pace.seconds[key_of(m)] for m in members if key_of(m) in self.pace.seconds}
+        return {m.worker: self.tracker.seconds[key_of(m)] for m in members if key_of(m) in self.tracker.seconds}
 
 
-def see(view: View, event: Event, seq: int, trace: str) -> View:  # noqa: PLR0911 - a table
-    """Take in one event of the log."""
+def apply_event(state: ShardsState, event: Event, seq: int, trace: str) -> ShardsState:  # noqa: PLR0911 - one case per event type
+    """Return a job's work assignment state after applying one event from the event log."""
     match event:
         case JobSubmitted():
-            begins = lifecycle.begins(event, view.run, over=view.over)
-            return dataclasses.replace(_run(view, event.run), least=event.min_nodes) if begins else view
-        case JobFinished() if lifecycle.ends(event, view.run, over=view.over):
-            return dataclasses.replace(view, over=True)
+            begins = lifecycle.begins(event, state.run, over=state.over)
+            return dataclasses.replace(_run(state, event.run), min_nodes=event.min_nodes) if begins else state
+        case JobFinished() if lifecycle.ends(event, state.run, over=state.over):
+            return dataclasses.replace(state, over=True)
         case AgentJoined() if (speed := labels.speed_of(event.labels)) is not None:
-            return dataclasses.replace(view, speeds=with_node_label(view.speeds, event.node, speed))
+            return dataclasses.replace(state, speeds=with_node_label(state.speeds, event.node, speed))
         case WorkerRegistered():
-            return _registered(view, event)
+            return _registered(state, event)
         case WorldChanged(mode="ring"):
-            return _world(view if event.run == view.run else _run(view, event.run), event, trace)
+            return _world(state if event.run == state.run else _run(state, event.run), event, trace)
         case WorkerCaughtUp():
-            return _caught_up(view, event)
+            return _caught_up(state, event)
         case WorkerLeaving():
-            return dataclasses.replace(view, leaving=view.leaving | {(event.worker, event.incarnation)})
-        case DrainAsked(replace=False):  # who is replaced works until it leaves
-            return dataclasses.replace(view, leaving=view.leaving | _meant(view, event.target))
+            return dataclasses.replace(state, leaving=state.leaving | {(event.worker, event.incarnation)})
+        case DrainRequested(replace=False):  # A worker that is being replaced keeps its slots until it leaves.
+            return dataclasses.replace(state, leaving=state.leaving | _drain_targets(state, event.target))
         case ShardsPlanned():
-            return _planned(view, event, seq)
-        case CheckpointRestored() if event.run == view.run:
-            return _restored(view, event)
+            return _planned(state, event, seq)
+        case CheckpointRestored() if event.run == state.run:
+            return _restored(state, event)
         case _:
-            return view
+            return state
 
 
-def hear(view: View, pulse: WorkerHeartbeat) -> View:
-    """Take in a heartbeat; only members of the present generation count."""
-    world = view.world
-    key = (pulse.worker, pulse.incarnation)
-    if world is None or pulse.generation != world.generation or key not in view.members:
-        return view
-    return dataclasses.replace(view, pace=view.pace.observe(pulse))
+def apply_heartbeat(state: ShardsState, heartbeat: WorkerHeartbeat) -> ShardsState:
+    """Update a worker's measured speed from its heartbeat. Heartbeats from an outdated membership are ignored."""
+    world = state.world
+    key = (heartbeat.worker, heartbeat.incarnation)
+    if world is None or heartbeat.generation != world.generation or key not in state.members:
+        return state
+    return dataclasses.replace(state, tracker=state.tracker.observe(heartbeat))
 
 
-def _registered(view: View, event: WorkerRegistered) -> View:
-    """A new incarnation begins without the state; the same one once more only has a new connection."""
+def _registered(state: ShardsState, event: WorkerRegistered) -> ShardsState:
+    """Record a worker's registration. A restarted worker counts as unsynced, but one that only reconnected does not."""
     now = (event.worker, event.incarnation)
-    current = frozenset(key for key in view.current if key[0] != event.worker or key == now or key in view.members)
-    view = dataclasses.replace(view, registered={**view.registered, event.worker: event}, current=current)
-    if view.course is None and view.world is not None:  # a log that was lost begins with the world
-        view = dataclasses.replace(view, course=_course(view, view.world))
-    return view
+    current = frozenset(key for key in state.current if key[0] != event.worker or key == now or key in state.members)
+    state = dataclasses.replace(state, registered={**state.registered, event.worker: event}, current=current)
+    if (
+        state.sample_schedule is None and state.world is not None
+    ):  # After a log loss, the membership precedes the registrations.
+        state = dataclasses.replace(state, sample_schedule=_sample_schedule(state, state.world))
+    return state
 
 
-def _caught_up(view: View, event: WorkerCaughtUp) -> View:
-    """Believe members, and whoever has registered in this run to become one."""
-    key, told = (event.worker, event.incarnation), view.registered.get(event.worker)
-    outside = told is not None and told.run == view.run and told.incarnation == event.incarnation
-    return dataclasses.replace(view, current=view.current | {key}) if outside or key in view.members else view
+def _caught_up(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
+    """Mark a worker as having the training state, if it is a member or has registered in this run."""
+    key, registration = (event.worker, event.incarnation), state.registered.get(event.worker)
+    outside = (
+        registration is not None and registration.run == state.run and registration.incarnation == event.incarnation
+    )
+    return dataclasses.replace(state, current=state.current | {key}) if outside or key in state.members else state
 
 
-def _restored(view: View, event: CheckpointRestored) -> View:
-    """Whoever restored has the state: the others learn from it."""
-    told = {key_of(m) for m in view.world.members if m.worker == event.worker} if view.world else set()
-    return dataclasses.replace(view, current=view.current | told)
+def _restored(state: ShardsState, event: CheckpointRestored) -> ShardsState:
+    """Mark the worker that restored a checkpoint as having the training state."""
+    restored = {key_of(m) for m in state.world.members if m.worker == event.worker} if state.world else set()
+    return dataclasses.replace(state, current=state.current | restored)
 
 
-def _run(view: View, run: str) -> View:
-    """Begin another run: all is forgotten but what spans runs: the ends of logs, how fast nodes are, and leases."""
-    kept = {w: r for w, r in view.registered.items() if r.run == run}
-    fresh = View(view.job, run=run, registered=kept, plan_seq=view.plan_seq, speeds=view.speeds)
-    return dataclasses.replace(fresh, leases=view.leases, granted_seq=view.granted_seq)
+def _run(state: ShardsState, run: str) -> ShardsState:
+    """Reset the shards service's state for a new run, keeping the speed estimates, leases and log positions."""
+    kept = {w: r for w, r in state.registered.items() if r.run == run}
+    fresh = ShardsState(state.job, run=run, registered=kept, plan_seq=state.plan_seq, speeds=state.speeds)
+    return dataclasses.replace(fresh, leases=state.leases, granted_seq=state.granted_seq)
 
 
-def _world(view: View, world: WorldChanged, trace: str) -> View:
-    if view.world is not None and world.generation <= view.world.generation:
-        return view
+def _world(state: ShardsState, world: WorldChanged, trace: str) -> ShardsState:
+    if state.world is not None and world.generation <= state.world.generation:
+        return state
     keys = frozenset(map(key_of, world.members))
     return dataclasses.replace(
-        view,
+        state,
         world=world,
         world_trace=trace,
         members=keys,
-        course=view.course or _course(view, world),
-        current=_current(view, world, keys),
-        leaving=view.leaving & keys,
-        pace=view.pace.keep(keys),
+        sample_schedule=state.sample_schedule or _sample_schedule(state, world),
+        current=_current(state, world, keys),
+        leaving=state.leaving & keys,
+        tracker=state.tracker.keep(keys),
     )
 
 
-def _current(view: View, world: WorldChanged, keys: frozenset[Key]) -> frozenset[Key]:
-    """In a paused world nobody steps, so nobody comes by the state."""
-    inside = keys & view.current
+def _current(state: ShardsState, world: WorldChanged, keys: frozenset[Key]) -> frozenset[Key]:
+    """Return the workers that have the current training state after a membership change."""
+    inside = keys & state.current
     if world.status == "running" and not inside:
-        inside = keys  # nobody has it: all receive the donor's state before they step
-    return inside | (view.current - view.members)
+        inside = keys  # All members receive the same state before their first step.
+    return inside | (state.current - state.members)
 
 
-def _course(view: View, world: WorldChanged) -> SampleSchedule | None:
-    told = next((view.registered[m.worker] for m in world.members if m.worker in view.registered), None)
-    return known_course(told.terms) if told else None
+def _sample_schedule(state: ShardsState, world: WorldChanged) -> SampleSchedule | None:
+    registration = next((state.registered[m.worker] for m in world.members if m.worker in state.registered), None)
+    return known_schedule(registration.terms) if registration else None
 
 
-def _meant(view: View, target: str) -> frozenset[Key]:
-    """Return whom a drain means, by worker or node: those that are here now, not who comes later under the name."""
-    members = view.world.members if view.world else ()
+def _drain_targets(state: ShardsState, target: str) -> frozenset[Key]:
+    """Return the worker processes that must leave when a worker or node is drained. Later ones are not affected."""
+    members = state.world.members if state.world else ()
     inside = {key_of(m) for m in members if target in (m.worker, m.node)}
-    waiting = {(r.worker, r.incarnation) for r in view.registered.values() if target in (r.worker, r.node)}
+    waiting = {(r.worker, r.incarnation) for r in state.registered.values() if target in (r.worker, r.node)}
     return frozenset(inside | waiting)
 
 
-def _planned(view: View, plan: ShardsPlanned, seq: int) -> View:
-    view = dataclasses.replace(view, plan_seq=max(seq, view.plan_seq))
-    newest = view.plan is None or (plan.generation, plan.version) > (view.plan.generation, view.plan.version)
-    if not newest:
-        return view
-    members = view.world.members if view.world is not None and view.world.generation == plan.generation else ()
-    return dataclasses.replace(view, plan=plan, speeds=speed.with_measurements(view.speeds, members, plan.speeds))
+def _planned(state: ShardsState, plan: ShardsPlanned, seq: int) -> ShardsState:
+    state = dataclasses.replace(state, plan_seq=max(seq, state.plan_seq))
+    is_latest = state.plan is None or (plan.generation, plan.version) > (state.plan.generation, state.plan.version)
+    if not is_latest:
+        return state
+    members = state.world.members if state.world is not None and state.world.generation == plan.generation else ()
+    return dataclasses.replace(state, plan=plan, speeds=speed.with_measurements(state.speeds, members, plan.speeds))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .checkpoint.formats.state_dicts import load
+    from .launcher.subscription import subscribe
     from .runtime.errors import ShardsFailed
     from .worker.data.file_cache.open_file import open as open  # noqa: A004
     from .worker.restart.resume.state import State
@@ -15,9 +16,9 @@ if TYPE_CHECKING:
     from .worker.training.ring_api import Ring, join
     from .worker.training.step_api import Step
 
-__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "Values", "join", "lease", "load"]
-# not `open`: who imports all of it means the one that is built in
-_HOMES = {
+__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "Values", "join", "lease", "load", "subscribe"]
+# `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
+_LAZY_IMPORTS = {
     "GradientNoise": "reknit.worker.training.accumulation_schedule",
     "join": "reknit.worker.training.ring_api",
     "lease": "reknit.worker.training.lease_api",
@@ -27,14 +28,15 @@ _HOMES = {
     "Ring": "reknit.worker.training.ring_api",
     "State": "reknit.worker.restart.resume.state",
     "Step": "reknit.worker.training.step_api",
+    "subscribe": "reknit.launcher.subscription",
     "Values": "reknit.worker.state.tracked",
 }
 
 
 def __getattr__(name: str) -> Any:
-    # torch is imported when a script joins, not when the command line starts
-    if name in _HOMES:
+    # Import lazily, so that the CLI starts without importing torch.
+    if name in _LAZY_IMPORTS:
         import importlib  # noqa: PLC0415
 
-        return getattr(importlib.import_module(_HOMES[name]), name)
+        return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)
     raise AttributeError(f"module 'reknit' has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""`python -m reknit` is `reknit`."""
+"""Runs the `reknit` command line as `python -m reknit`."""
 
 from .cli import main
 

@@ -1,6 +1,6 @@
 """Horovod's PyTorch API. Replace ``import horovod.torch as hvd`` with ``import reknit.horovod as hvd``.
 
-See docs/horovod.md.
+See docs/how-to/horovod.md.
 """
 
 from __future__ import annotations
@@ -77,4 +77,4 @@ Adasum = ReduceOp.ADASUM
 
 
 def __getattr__(name: str) -> NoReturn:
-    raise AttributeError(f"reknit.horovod does not implement {name!r}; docs/horovod.md lists the supported API")
+    raise AttributeError(f"reknit.horovod does not implement {name!r}; docs/how-to/horovod.md lists the supported API")

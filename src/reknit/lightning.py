@@ -1,4 +1,4 @@
-"""Ring mode version of the Lightning Trainer. Importing this module selects ring mode. See docs/lightning.md."""
+"""Ring mode version of the Lightning Trainer. Importing this module selects ring mode. See docs/how-to/lightning.md."""
 
 # ruff: noqa: E402 - Ring mode must be selected before the library reads torchrun's environment variables.
 

@@ -1,6 +1,6 @@
 """Ring mode versions of the transformers Trainers. Importing this module selects ring mode.
 
-See docs/transformers.md.
+See docs/how-to/transformers.md.
 """
 
 # ruff: noqa: E402 - Ring mode must be selected before the library reads torchrun's environment variables.

@@ -1,7 +1,7 @@
-"""The supervisor of a node: starts the workers, watches them, ends them; one process a node.
+"""The agent: one process per node that starts, monitors and stops the node's workers.
 
-`app.py` runs the event loop, and `decision/` holds the pure reducer. These processes lie between agent and workers:
+`app.py` runs the event loop, and `decision/` holds the pure reducer. The process tree is:
 
-    agent ── orphan guard (sweeps when the agent dies) ── forkserver (torch imported) ── workers
-                                                      └─ preloading_forkserver (its imports too) ── workers
+    agent ── orphan guard (cleans up if the agent dies) ── forkserver (torch imported) ── workers
+                                                        └─ preloading_forkserver (script's imports) ── workers
 """

@@ -1,11 +1,11 @@
-"""`python -m reknit.worker.agent`: the supervisor of a node, told by REKNIT_AGENT what to do."""
+"""Entry point of `python -m reknit.worker.agent`. The agent reads its configuration from REKNIT_AGENT."""
 
 from __future__ import annotations
 
 import sys
 
 if not sys.flags.safe_path and sys.path:
-    # `-m` looks in the working directory first: a user's queue.py there is neither ours nor the forkserver's to load
+    # `-m` searches the working directory first, where a user's queue.py would shadow the standard library.
     del sys.path[0]
 
 from .app import main

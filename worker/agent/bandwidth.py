@@ -1,6 +1,7 @@
-"""How fast bytes come from other nodes, for the order of the ring: round trips say nothing of a thin line.
+"""Measures the bandwidth between nodes, which the membership service uses to order the ring.
 
-While the workers still start, an agent reads from each node that it watches by gossip, one after the other and once.
+Round-trip times do not reveal a slow link. While the workers start, the agent therefore downloads a probe once from
+each of its gossip peers, one peer at a time.
 """
 
 from __future__ import annotations
@@ -23,29 +24,29 @@ from reknit.worker.links.peer_connection import SideServer
 if TYPE_CHECKING:
     from reknit.worker.links.listener import Listener
 
-FEWEST = 4  # nodes; a ring of three has the same neighbours in any order
-BYTES, SECONDS = 2 << 20, 0.25  # a probe ends after either
+_MIN_NODES = 4  # With fewer nodes, every ring order gives the same neighbors.
+BYTES, SECONDS = 2 << 20, 0.25  # A probe stops at whichever limit it reaches first.
 _PURPOSE = "bandwidth"
 
 
 class Bandwidth:
-    """Serves the probes of others and makes this node's own."""
+    """Measures the download bandwidth from other nodes, and serves the test data for their measurements."""
 
     def __init__(self, context: RunContext) -> None:
-        self.measured: dict[str, float] = {}  # node -> bytes a second; replaced, never changed
+        self.measured: dict[str, float] = {}  # Bytes per second by node. Replaced, never mutated.
         self._context = context
         self._tls = MutualTls.of(context)
         self._server = SideServer(_PURPOSE, _send)
         self._listener: Listener | None = None
-        self._due: dict[str, str] = {}  # node -> where it serves probes
-        self._quiet = False  # the line belongs to the ring
+        self._due: dict[str, str] = {}  # Probe address of each node that has not been measured yet.
+        self._quiet = False  # True while the ring is training and must not be disturbed.
         self._pool = ThreadPoolExecutor(1, thread_name_prefix=_PURPOSE)
 
     def open(self) -> str:
-        """Listen, if the job can have enough nodes; returns `host:port`, or nothing."""
+        """Listen for bandwidth probes and return `host:port`, or an empty string if the job has too few nodes."""
         own = self._context
-        if self._listener is None and own.max_nodes >= FEWEST:
-            from reknit.worker.links.listener import Listener  # noqa: PLC0415 - it brings numpy
+        if self._listener is None and own.max_nodes >= _MIN_NODES:
+            from reknit.worker.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
 
             with contextlib.suppress(OSError):
                 self._listener = Listener(
@@ -53,8 +54,8 @@ class Bandwidth:
                 )
         return self._listener.address if self._listener is not None else ""
 
-    def heard(self, event: Event) -> None:
-        """Take in an event of the log."""
+    def on_event(self, event: Event) -> None:
+        """Track the probe addresses of other nodes, and whether the ring is training."""
         match event:
             case AgentJoined(run=self._context.run) if event.probe and event.host != self._context.host:
                 self._due[event.node] = event.probe
@@ -62,13 +63,13 @@ class Bandwidth:
                 self._quiet = event.status != "paused"
 
     def measure(self, nodes: Iterable[str]) -> None:
-        """Have those of these nodes measured that were not yet; does not wait."""
+        """Start measuring the bandwidth in the background for each given node that has not been measured yet."""
         for node in nodes:
             if not self._quiet and (address := self._due.pop(node, "")):
                 self._pool.submit(self._probe, Member(worker=node, incarnation=0, node=node, pid=0, address=address))
 
     def close(self) -> None:
-        """End both sides."""
+        """Cancel pending bandwidth measurements and stop serving bandwidth probes."""
         self._quiet = True
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._server.close()
@@ -85,22 +86,22 @@ class Bandwidth:
         with (
             contextlib.suppress(OSError, ReknitError),
             peer_connection.connect(
-                peer, hello, own.secret, given_up=lambda: self._quiet, made=id, tls=self._tls
+                peer, hello, own.secret, cancelled=lambda: self._quiet, made=id, tls=self._tls
             ) as sock,
         ):
             self.measured = {**self.measured, peer.node: _rate(sock)}
 
 
 def _send(sock: socket.socket) -> None:
-    for _ in range(64):  # of an encrypted record nothing can be read until all of it has come
+    for _ in range(64):  # Send small pieces, because a TLS record is only readable once it is complete.
         sock.sendall(bytes(BYTES // 64))
 
 
 def _rate(sock: socket.socket) -> float:
     piece = memoryview(bytearray(BYTES // 64))
-    peer_connection.receive_into(sock, piece)  # how soon the peer's thread runs is not the line's doing
-    began, count = time.monotonic(), 0
-    while not count or (count + len(piece) < BYTES and time.monotonic() - began < SECONDS):
+    peer_connection.receive_into(sock, piece)  # Exclude the peer's scheduling delay from the measurement.
+    start, count = time.monotonic(), 0
+    while not count or (count + len(piece) < BYTES and time.monotonic() - start < SECONDS):
         peer_connection.receive_into(sock, piece)
         count += len(piece)
-    return count / (time.monotonic() - began)
+    return count / (time.monotonic() - start)

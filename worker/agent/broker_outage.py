@@ -13,75 +13,86 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import RunContext
 from reknit.events import Event, Member, WorldChanged, kind_of
-from reknit.run.ring_repair_without_broker import PURPOSE, Death, left_out
+from reknit.run.ring_repair_without_broker import PURPOSE, Death, bypassed_members
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld
 from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.process.liveness_lock import Lifeline
+from reknit.worker.process.liveness_lock import LivenessLock
 
 from .decision.broker_outage import EventCache, missing_events
 
 # -------------------------------------------------------------------------------------- Reporting dead workers directly
-# That is when the broker is away, elects a leader, or no membership service runs; the agent need not know which.
+# This is the fallback whenever no membership change arrives: the broker may be down or electing a leader, or no
+# membership service may be running. The agent does not need to know the cause.
 
 
-PATIENCE = 0.5  # seconds that membership has for the next world; it needs some milliseconds
-_AT_ONCE = 32  # connections
+NOTIFY_AFTER = 0.5  # Seconds to wait for a membership change, which normally takes milliseconds.
+_MAX_CONNECTIONS = 32  # Maximum number of concurrent connections.
 
 
 class DeathNotices:
-    """Follows the node's processes; `look` is called a few times a second and never waits."""
+    """Notifies surviving workers directly when a local worker dies and the control plane does not react in time."""
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
-        self._living: dict[int, tuple[str, Lifeline]] = {}  # pid -> worker, its lifeline
-        self._dead: dict[Death, float] = {}  # since when
+        self._living: dict[int, tuple[str, LivenessLock]] = {}  # Worker ID and liveness lock by PID.
+        self._dead: dict[Death, float] = {}  # Monotonic time of each death.
         self._sent: dict[tuple[Member, tuple[Death, ...]], Future[bool]] = {}
-        self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="death-notice")
+        self._pool = ThreadPoolExecutor(_MAX_CONNECTIONS, thread_name_prefix="death-notice")
 
-    def forked(self, worker: str, pid: int, line: Lifeline | None) -> None:
-        """A process was started; without a lifeline nobody will know which ring it was in, and nothing is told."""
+    def forked(self, worker: str, pid: int, line: LivenessLock | None) -> None:
+        """Start tracking a new worker process, so that its death can be reported to the other workers.
+
+        A process without a liveness lock is not tracked, because its membership generation is unknown.
+        """
         if line is not None:
             self._living[pid] = worker, line
 
     def reaped(self, pid: int, code: int) -> None:
-        """A process has ended; with 0 at the end of the run, where the others need no other ring."""
+        """Record the exit of a worker process for reporting to the other workers, unless its exit code is 0."""
         if (known := self._living.pop(pid, None)) is not None and code != 0:
             worker, line = known
             self._dead[Death(worker, pid, line.note)] = time.monotonic()
 
-    def look(self, world: WorldChanged | None) -> str:
-        """Tell those of the newest world who do not know yet; returns what there is to say to people."""
+    def poll(self, world: WorldChanged | None) -> str:
+        """Notify the other workers of local worker deaths that have not yet caused a membership change.
+
+        Does not block. Returns a message for the console, or an empty string.
+        """
         if world is None or not self._dead:
             return ""
         self._dead = {death: since for death, since in self._dead.items() if death.generation >= world.generation}
-        due = tuple(death for death, since in self._dead.items() if time.monotonic() - since >= PATIENCE)
-        dead = left_out(world, due, self._context.min_nodes)
+        due = tuple(death for death, since in self._dead.items() if time.monotonic() - since >= NOTIFY_AFTER)
+        dead = bypassed_members(world, due, self._context.min_nodes)
         before, self._sent = self._sent, {}
         for member in (m for m in world.members if dead and m.worker not in dead):
             sent = before.get((member, due))
             if sent is None or (sent.done() and not sent.result()):
-                sent = self._pool.submit(self._tell, member, world.generation, due)
+                sent = self._pool.submit(self._notify, member, world.generation, due)
             self._sent[member, due] = sent
         for key in before.keys() - self._sent.keys():
             before[key].cancel()
-        news = dead and before.keys().isdisjoint(self._sent)
-        return f"no new world has come: the others are told to go on without {', '.join(dead)}" if news else ""
+        is_new = dead and before.keys().isdisjoint(self._sent)
+        return (
+            f"no membership change arrived; notifying the other workers directly to continue without {', '.join(dead)}"
+            if is_new
+            else ""
+        )
 
     def close(self) -> None:
-        """Tell nobody any more."""
+        """Cancel all pending notifications about dead workers."""
         self._dead = {}
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def _tell(self, member: Member, generation: int, deaths: tuple[Death, ...]) -> bool:
+    def _notify(self, member: Member, generation: int, deaths: tuple[Death, ...]) -> bool:
         context = self._context
         hello = Hello(context.job, PURPOSE, generation, context.node, 0, member.worker)
         with (
             contextlib.suppress(OSError, ReknitError),
             peer_connection.connect(
-                member, hello, context.secret, given_up=lambda: not self._dead, made=id, tls=MutualTls.of(context)
+                member, hello, context.secret, cancelled=lambda: not self._dead, made=id, tls=MutualTls.of(context)
             ) as sock,
         ):
             peer_connection.send(sock, {"deaths": msgpack_codec.encode(deaths)})
@@ -90,8 +101,8 @@ class DeathNotices:
 
 
 # ---------------------------------------------------------------------------------------------- Restoring the event log
-# Several do it at the same time, and each event is stored once: by its id, the world by compare-and-set, so that nobody
-# else's world can follow on an older one.
+# Several agents restore the log concurrently. Message IDs deduplicate their events, and the membership is published
+# with compare-and-set, so that an older membership cannot follow a newer one.
 
 
 _AREAS = ("job", "world")
@@ -99,23 +110,23 @@ _DEADLINE = 60.0
 
 
 async def restore_event_log(bus: Bus, job: str, known: EventCache) -> int:
-    """Say again what the log lacks of the run; returns how many events that was."""
-    there = [received.event for received in await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)]
-    told = missing_events(known, there)
-    for event in told:
+    """Republish the run's events that are missing from the event log, and return their number."""
+    stored = [received.event for received in await bus.backlog(job=job, areas=_AREAS, deadline=_DEADLINE)]
+    missing = missing_events(known, stored)
+    for event in missing:
         if isinstance(event, WorldChanged):
             await _fence(bus, job, event)
         else:
             await bus.publish(job, event, id=_message_id(known.run, event), deadline=_DEADLINE)
-    return len(told)
+    return len(missing)
 
 
 async def _fence(bus: Bus, job: str, world: WorldChanged) -> None:
-    """Append the newest world, unless one that is as new is there."""
+    """Publish a membership unless the event log already holds the same or a later generation."""
     while True:
         last = await bus.last(job, WorldChanged, _DEADLINE)
-        newest = last.event if last is not None else None
-        if isinstance(newest, WorldChanged) and newest.generation >= world.generation:
+        latest = last.event if last is not None else None
+        if isinstance(latest, WorldChanged) and latest.generation >= world.generation:
             return
         try:
             after = last.seq if last is not None else 0
@@ -126,6 +137,9 @@ async def _fence(bus: Bus, job: str, world: WorldChanged) -> None:
 
 
 def _message_id(run: str, event: Event) -> str:
-    """The same for all who say it; another one than at the first time, which the broker may still remember."""
+    """Return the deduplication ID for a republished event.
+
+    All agents compute the same ID. It differs from the event's original ID, which the broker may still remember.
+    """
     about = f"{getattr(event, 'worker', '')}/{getattr(event, 'incarnation', '')}"
     return f"again/{run}/{getattr(event, 'run', '')}/{kind_of(event)}/{about}"

@@ -12,34 +12,37 @@ from http import HTTPStatus
 import msgspec
 
 from reknit.bus.bus import Bus
-from reknit.config.worker_log_tail import newest_lines, service_of
+from reknit.config.worker_log_tail import read_tail, service_of
 from reknit.events.subjects import valid_name
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 
 from .decision.state import State
 
 # ---------------------------------------------------------------------------------------- Health probes (--health-port)
-# Neither asks the broker: while that is away nodes train on, and must not be restarted for it.
+# Neither probe depends on the broker. Nodes keep training during a broker outage and must not be restarted for it.
 
 
-_PROBE_READ_TIMEOUT = 5.0  # seconds that a request may take to come
+_PROBE_READ_TIMEOUT = 5.0  # Seconds allowed for reading an HTTP request.
 
 
 def probe_response(state: State, path: str) -> tuple[HTTPStatus, str]:
-    """Return status and text. A worker that still learns is no member: nobody may be evicted on account of it."""
+    """Return the HTTP status and body for a health probe.
+
+    A node whose workers are still syncing is not ready, so that the scheduler does not evict another node in its favor.
+    """
     if path == "/livez":
         return HTTPStatus.OK, state.mode
     if path != "/readyz":
-        return HTTPStatus.NOT_FOUND, "there are /livez and /readyz"
+        return HTTPStatus.NOT_FOUND, "unknown path: use /livez or /readyz"
     if state.mode != "running":
         return HTTPStatus.SERVICE_UNAVAILABLE, state.mode
-    if any(p.phase == "alive" and (p.member or p.leasing) and not p.leaving for p in state.places):
+    if any(p.phase == "alive" and (p.member or p.leasing) and not p.leaving for p in state.records):
         return HTTPStatus.OK, "takes part"
-    return HTTPStatus.SERVICE_UNAVAILABLE, "none of its workers is in the world"
+    return HTTPStatus.SERVICE_UNAVAILABLE, "no worker on this node is a member of the job"
 
 
-async def serve_probes(host: str, port: int, state: Callable[[], State], say: Callable[[str], None]) -> None:
-    """Answer until cancelled, on the agent's own loop: an agent that hangs answers nothing."""
+async def serve_probes(host: str, port: int, state: Callable[[], State], report: Callable[[str], None]) -> None:
+    """Serve the `/livez` and `/readyz` HTTP probes on the agent's event loop, so that a hung agent fails them."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
@@ -50,75 +53,76 @@ async def serve_probes(host: str, port: int, state: Callable[[], State], say: Ca
     try:
         server = await asyncio.start_server(respond, host, port)
     except OSError as error:
-        say(f"probes get no answer: {error.strerror or error}; give another --health-port")
+        report(f"failed to serve health probes: {error.strerror or error}; choose a different --health-port")
         return
     await server.serve_forever()
 
 
 # ------------------------------------------------------------------------------------------- Ownership of the node name
-# An agent answers for its name as long as it is connected, and asks before it joins. Nobody there, which the broker
-# knows at once, or nobody that answers in time (stopped, hung, cut off): the name is free, and whoever had it leaves as
-# soon as it reads that another one has joined. One that is on its way out is waited for.
+# A connected agent replies to requests for its node name, and a new agent sends such a request before it joins. The
+# name is free if there is no responder, or if the responder times out because it is stopped, hung or unreachable. In
+# that case the old agent leaves when it sees the new agent's `node.joined`. The new agent waits for an owner that is
+# leaving.
 
 
 OWNER_TIMEOUT = 2.0
-"""Seconds that a living agent may take to answer; a free name costs none of them."""
+"""Seconds that the agent holding a node name has to reply before the name is considered free."""
 OWNER_POLL_INTERVAL = 0.1
-"""Seconds between two questions to one that leaves."""
+"""Seconds between requests to an agent that is leaving and still owns the node name."""
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """Who has a name."""
+    """The reply with which a running agent confirms that it is using a node name."""
 
-    who: str  # in words
-    leaving: bool = False  # it is on its way out
+    who: str  # Description of the agent: its PID and host.
+    leaving: bool = False  # Whether the agent is shutting down.
 
 
 def _service(job: str) -> str:
     return f"agent-{job}"
 
 
-async def check_name_is_free(bus: Bus, job: str, node: str, say: Callable[[str], None]) -> None:
-    """Return once nobody that lives has the node's name; who has it and does not leave is a `UsageError`."""
-    said = False
+async def check_name_is_free(bus: Bus, job: str, node: str, report: Callable[[str], None]) -> None:
+    """Wait until no running agent owns the node name. Raises `UsageError` if the owner is not shutting down."""
+    reported = False
     while (owner := await _owner(bus, job, node)) is not None:
         if not owner.leaving:
             raise UsageError(
-                f"node {node!r} takes part in job {job!r} already: {owner.who}",
-                hint="give this one another name with --node, or end that one first",
+                f"node {node!r} has already joined job {job!r}: {owner.who}",
+                hint="choose a different name with --node, or stop the other agent first",
             )
-        if not said:
-            said = True
-            say(f"waiting for the {owner.who}, which is on its way out")
+        if not reported:
+            reported = True
+            report(f"waiting for {owner.who} to shut down")
         await asyncio.sleep(OWNER_POLL_INTERVAL)
 
 
 async def _owner(bus: Bus, job: str, node: str) -> Owner | None:
     try:
-        answer = await bus.ask(_service(job), node, timeout=OWNER_TIMEOUT)
-        return msgspec.json.decode(answer, type=Owner) if answer is not None else None
+        reply = await bus.ask(_service(job), node, timeout=OWNER_TIMEOUT)
+        return msgspec.json.decode(reply, type=Owner) if reply is not None else None
     except (ControlPlaneUnreachable, msgspec.MsgspecError):
-        return None  # it does not answer, or nothing of sense: then it does not keep the name
+        return None  # An agent that sends no valid reply loses the name.
 
 
 async def serve_name(bus: Bus, job: str, node: str, host: str, leaving: Callable[[], bool]) -> None:
-    """Answer for the name from now on."""
+    """Start replying to other agents that check whether this node's name is already in use."""
     who = f"agent pid {os.getpid()} on {socket.gethostname()} ({host})"
 
-    async def answer(_question: bytes) -> bytes:
+    async def reply(_request: bytes) -> bytes:
         return msgspec.json.encode(Owner(who, leaving()))
 
-    await bus.serve(_service(job), node, answer)
+    await bus.serve(_service(job), node, reply)
 
 
 # -------------------------------------------------------------------------------------- Worker output for the dashboard
 
 
-async def serve_output(bus: Bus, job: str, node: str, folder: str) -> None:
-    """Answer from now on."""
+async def serve_output(bus: Bus, job: str, node: str, directory: str) -> None:
+    """Start replying to requests for the latest lines of a local worker's log file."""
 
-    async def tell(question: bytes) -> bytes:
-        worker = valid_name(question.decode(errors="replace"), "worker")
-        return await asyncio.to_thread(newest_lines, folder, worker) if folder else b""
+    async def read_log(request: bytes) -> bytes:
+        worker = valid_name(request.decode(errors="replace"), "worker")
+        return await asyncio.to_thread(read_tail, directory, worker) if directory else b""
 
-    await bus.serve(service_of(job), node, tell)
+    await bus.serve(service_of(job), node, read_log)

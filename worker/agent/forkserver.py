@@ -42,16 +42,16 @@ _RING_MODE = rank_process.RingMode(
 
 @dataclass(slots=True)
 class ProcessHandle:
-    """A living worker process, and our ends of its pipes."""
+    """A running worker process and the agent's ends of its output pipes."""
 
-    pid: int  # its process id
-    stdout: Connection  # what it writes there; raw bytes, non-blocking
-    stderr: Connection  # the same
-    process: ForkServerProcess  # its `sentinel` can be read once it was reaped, or the forkserver was killed
+    pid: int
+    stdout: Connection  # Non-blocking pipe of raw bytes.
+    stderr: Connection  # Non-blocking pipe of raw bytes.
+    process: ForkServerProcess  # Its `sentinel` becomes readable when it is reaped or the forkserver dies.
 
 
 class Forkserver:
-    """The warm process and its guard."""
+    """Controls the forkserver, from which workers are forked, and the orphan guard that is its parent."""
 
     def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
         self.will = will
@@ -59,49 +59,49 @@ class Forkserver:
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([_PRELOAD])
         self._stopped = False
-        self.ahead = PreloadingForkserver(self._context, packages_to_preload.beside(self.sources))
+        self.preloader = PreloadingForkserver(self._context, packages_to_preload.beside(self.sources))
         self._first = ""
         self.lost = False
-        """The forkserver ended without being asked."""
+        """Whether the forkserver exited unexpectedly."""
 
     @property
     def guard(self) -> int:
-        """Pid of the guard, 0 if there is none. The forkserver is its child."""
+        """PID of the orphan guard, which is the forkserver's parent; 0 if it has not been started."""
         pid: int | None = stdlib._forkserver._forkserver_pid  # type: ignore[attr-defined]  # noqa: SLF001
         return pid or 0
 
     @property
     def sources(self) -> str:
-        """File for the script as it was when the run began; it goes with the agent's folder for temporary files."""
+        """Path of the saved copy of the training script's source code, in the agent's temporary directory."""
         return str(Path(util.get_temp_dir(), "sources"))
 
     def ensure_running(self) -> None:
-        """Start guard and forkserver if they do not run; returns at once, loading takes seconds.
+        """Start the orphan guard and the forkserver if necessary, without waiting for their imports.
 
-        To be called from the agent's main thread: the guard ends with the thread that started it.
+        Call this from the agent's main thread, because the guard exits with the thread that started it.
         """
-        told = {
+        variables = {
             AGENT_PID: str(os.getpid()),
             AGENT_WILL: self.will.text if self.will is not None else "",
             AGENT_SCRATCH: util.get_temp_dir(),
         }
         if not self._preload_torch and PRELOAD not in os.environ:
             # A script may set environment variables before it imports torch, so its first start imports torch itself.
-            told[PRELOAD] = f"{rank_process.__name__},{store.__name__},{process_main.__name__}"
+            variables[PRELOAD] = f"{rank_process.__name__},{store.__name__},{process_main.__name__}"
         if "PYTHONHASHSEED" not in os.environ:
-            # the order of a set of words, and what hash() says of them, is the same on all nodes and after a resume
-            told["PYTHONHASHSEED"] = "0"
-        told[TEMPORARY] = ",".join(name for name in told if name != "PYTHONHASHSEED" or not self._preload_torch)
-        os.environ.update(told)
+            # Make `hash()` of strings, and thus set order, identical on all nodes and after a resume.
+            variables["PYTHONHASHSEED"] = "0"
+        variables[TEMPORARY] = ",".join(
+            name for name in variables if name != "PYTHONHASHSEED" or not self._preload_torch
+        )
+        os.environ.update(variables)
         try:
             stdlib.ensure_running()
         finally:
-            for name in told:
+            for name in variables:
                 del os.environ[name]
 
-    def fork(
-        self, order: WorkerSpec, channel: socket.socket | None = None, *, no_python: bool = False
-    ) -> ProcessHandle:
+    def fork(self, spec: WorkerSpec, channel: socket.socket | None = None, *, no_python: bool = False) -> ProcessHandle:
         """Fork a ring worker, or a rank process if ``channel`` is given. Waits until the forkserver is ready.
 
         Raises:
@@ -112,10 +112,10 @@ class Forkserver:
         err, err_end = self._context.Pipe(duplex=False)
         try:
             if channel is None:
-                process = self._context.Process(target=process_main.main, args=(order, out_end, err_end))
+                process = self._context.Process(target=process_main.main, args=(spec, out_end, err_end))
             else:
                 target = functools.partial(rank_process.main, no_python=no_python, ring_mode=_RING_MODE)
-                process = self._context.Process(target=target, args=(order, out_end, err_end, channel))
+                process = self._context.Process(target=target, args=(spec, out_end, err_end, channel))
             process.start()
         except BaseException:
             out.close()
@@ -130,55 +130,58 @@ class Forkserver:
         return ProcessHandle(process.pid, out, err, process)
 
     def fork_store(self, listener: socket.socket) -> ForkServerProcess:
-        """Fork the process that serves torch's store on a socket. Raises the same errors as ``fork``."""
+        """Fork the process that serves the TCPStore on a listening socket. Raises the same errors as ``fork``."""
         process = self._context.Process(target=store.serve, args=(listener,))
         process.start()
         return process
 
     @property
     def takes_over(self) -> bool:
-        """Workers are forked from the process that has loaded what the script imports."""
+        """Whether workers are forked from the forkserver that has preloaded the script's imports."""
         return bool(self._first)
 
     def take_over(self) -> None:
-        """Fork from the process that has loaded what the script imports, from now on."""
+        """Fork all future workers from the forkserver that has preloaded the script's imports."""
         server: Any = stdlib._forkserver  # noqa: SLF001
-        self._first, server._forkserver_address = server._forkserver_address, self.ahead.address  # noqa: SLF001
+        self._first, server._forkserver_address = server._forkserver_address, self.preloader.address  # noqa: SLF001
 
     def fall_back(self) -> bool:
-        """True if only that process was lost: then others are forked from the first one again."""
-        if not self._first or not self.ahead.alone_gone():
+        """Switch back to the base forkserver if only the preloading one died. Returns whether it switched."""
+        if not self._first or not self.preloader.alone_gone():
             return False
         stdlib._forkserver._forkserver_address = self._first  # type: ignore[attr-defined]  # noqa: SLF001
         self._first, self.lost = "", False
-        self.ahead.again()
+        self.preloader.again()
         return True
 
-    def exit_code(self, hand: ProcessHandle) -> int | None:
-        """Return the exit status, or minus the signal's number; None while it runs. To be called until it is known."""
-        if not wait([hand.process.sentinel], 0):
+    def exit_code(self, handle: ProcessHandle) -> int | None:
+        """Return a worker's exit status or negated signal number, or None if the worker is still running.
+
+        The exit status can be read only once.
+        """
+        if not wait([handle.process.sentinel], 0):
             return None
         try:
-            code = int(stdlib.read_signed(hand.process.sentinel))
+            code = int(stdlib.read_signed(handle.process.sentinel))
         except (OSError, EOFError):
-            # nobody is left who could tell: the forkserver was killed, and the kernel killed its workers with it
+            # The forkserver was killed, and the kernel killed its workers with it.
             self.lost = True
             code = -signal.SIGKILL
-        hand.process.join(0)
+        handle.process.join(0)
         return code
 
     def recover(self) -> None:
-        """Start guard and forkserver again, once `ended`; from the main thread."""
+        """Restart the orphan guard and the forkserver. Call this from the main thread, after `ended`."""
         tracker: int | None = resource_tracker._resource_tracker._pid  # type: ignore[attr-defined]  # noqa: SLF001
         if not self._alive():
-            # a guard that was killed has swept nothing: its orphans are ours now
+            # A guard that was killed did not clean up, and its orphans have been reparented to the agent.
             sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
         self.ensure_running()
         self._first, self.lost = "", False
-        self.ahead.again()
+        self.preloader.again()
 
     def stop(self, seconds: float) -> bool:
-        """End guard, forkserver and whatever is below them. False if it is still there after so many seconds."""
+        """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
         if self._stopped:
             return not self._alive()
         self._stopped = True
@@ -186,15 +189,15 @@ class Forkserver:
             with suppress(ProcessLookupError):
                 os.kill(self.guard, signal.SIGUSR1)
         ended = self.ended(seconds)
-        # the folder of the forkserver's socket: the interpreter's last calls, which would do it, are not made
+        # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this directory.
         shutil.rmtree(util.get_temp_dir(), ignore_errors=True)
         return ended
 
     def ended(self, seconds: float) -> bool:
-        """Wait until the guard has ended, by itself; False if it is still there after so many seconds."""
-        give_up = monotonic() + seconds
+        """Wait up to `seconds` for the orphan guard to exit. Returns False on timeout."""
+        deadline = monotonic() + seconds
         while self._alive():
-            if monotonic() > give_up:
+            if monotonic() > deadline:
                 return False
             sleep(0.002)
         return True
@@ -203,7 +206,7 @@ class Forkserver:
         if not self.guard:
             return False
         try:
-            # without reaping: the standard library does that when it starts the next one
+            # Do not reap the guard. The standard library does that when it starts the next forkserver.
             ended = os.waitid(os.P_PID, self.guard, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return False
@@ -213,18 +216,18 @@ class Forkserver:
 # -------------------------------------------------------------------------------------------- The preloading forkserver
 
 
-_WORTH = 50
-"""Modules from which on it is worth a process of its own."""
+_MIN_MODULES = 50
+"""Minimum number of imported modules that justifies a preloading forkserver."""
 _ATTEMPTS = 6
-"""How often a package may turn out to be unfit."""
+"""Maximum number of starts of the preloading forkserver. Each retry excludes packages that cannot be preloaded."""
 
 
 class PreloadingForkserver:
-    """A process that loads what the script imports.
+    """Controls the second forkserver, which preloads the packages that the script imports.
 
     Args:
-        context: whose forkserver forks it.
-        file: where the first worker writes down what it has imported.
+        context: The multiprocessing context of the base forkserver, which forks the preloading one.
+        file: The file in which the first worker records its imports.
     """
 
     def __init__(self, context: ForkServerContext, file: Path) -> None:
@@ -233,34 +236,34 @@ class PreloadingForkserver:
         self._without: frozenset[str] = frozenset()
         self._attempts = 0
         self._process: ForkServerProcess | None = None
-        self._told: Connection | None = None
+        self._status_pipe: Connection | None = None
         self._first = 0
         self._path = ""
         self._note = ""
         self.address = ""
-        """Where workers can be forked with all that loaded; empty until then."""
+        """Socket path of the preloading forkserver; empty until it is ready."""
 
     @property
     def wanted(self) -> bool:
-        """True if it is time to `begin`."""
+        """Whether the preloading forkserver should be started now."""
         return self._process is None and self._attempts < _ATTEMPTS and self._file.exists()
 
-    def begin(self) -> None:
-        """Start the process; blocks until it is forked.
+    def start(self) -> None:
+        """Start the preloading forkserver, and block until it has been forked.
 
         Raises:
-            OSError: no process can be made.
-            EOFError: the forkserver ended.
+            OSError: If no process can be created.
+            EOFError: If the base forkserver has exited.
         """
         self._attempts += 1
         imports = packages_to_preload.read(self._file)
         if imports is not None and imports.omitted and self._attempts == 1:
             self._note = f"new workers start more slowly, because {imports.omitted}"
-        if imports is None or len(imports.modules) < _WORTH:
+        if imports is None or len(imports.modules) < _MIN_MODULES:
             self._attempts = _ATTEMPTS
             return
         self._path = arbitrary_address("AF_UNIX")
-        self._told, theirs = self._context.Pipe()
+        self._status_pipe, theirs = self._context.Pipe()
         try:
             process = self._context.Process(
                 target=preloading_forkserver.main,
@@ -274,40 +277,40 @@ class PreloadingForkserver:
         row = procfs.entry(process.pid or 0)
         self._first = row.parent if row is not None else 0
 
-    def look(self) -> str:
-        """Hear what the process has to say; return what a person should know of it."""
+    def poll(self) -> str:
+        """Check the status of the preloading forkserver. Returns a console message, or an empty string."""
         if self._note:
             note, self._note = self._note, ""
             return note
-        if self._told is None or self.address or not self._told.poll():
+        if self._status_pipe is None or self.address or not self._status_pipe.poll():
             return ""
         try:
-            told = self._told.recv()
+            status = self._status_pipe.recv()
         except (EOFError, OSError):
             self.again()
-            return "the process that loads what the script imports has ended"
-        if told == preloading_forkserver.READY:
+            return "the forkserver that preloads the script's imports has exited"
+        if status == preloading_forkserver.READY:
             self.address = self._path
             return ""
-        packages, why = told
+        packages, why = status
         self._without |= frozenset(packages)
         self.again()
         return f"new workers start more slowly, because {some(packages, 4)} cannot be preloaded: {why}"
 
     def alone_gone(self) -> bool:
-        """True if this process has ended, but not the one that forked it."""
+        """Return whether the base forkserver is still running, after the connection to the preloading one was lost."""
         return bool(self.address) and not procfs.is_ending(self._first)
 
     def again(self) -> None:
-        """Begin anew, now that the process is gone or no longer wanted."""
-        if self._told is not None:
-            self._told.close()
+        """Forget the current preloading forkserver, so that a new one can be started."""
+        if self._status_pipe is not None:
+            self._status_pipe.close()
         if self._process is not None and self._process.exitcode is not None:
             self._process.close()
-        self._process = self._told = None
+        self._process = self._status_pipe = None
         self.address = ""
 
 
 def _authentication_key() -> bytes:
-    """Return what the standard library's forkserver wants to hear first, since Python 3.14."""
+    """Return the authentication key that the standard library's forkserver requires since Python 3.14."""
     return getattr(forkserver._forkserver, "_forkserver_authkey", None) or b""  # noqa: SLF001

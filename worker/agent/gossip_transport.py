@@ -1,6 +1,6 @@
 """Runs the gossip protocol on a UDP socket.
 
-What goes wrong here never ends or holds up the agent: gossip is one kind of evidence among others.
+Errors here never stop or block the agent, because gossip is only one of several inputs to failure detection.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import Any
 
 from reknit.config.address import Address, join
-from reknit.gossip.codec import Seal
-from reknit.gossip.config import Preset, Self
-from reknit.gossip.dissemination import Happening
+from reknit.gossip.codec import PacketCodec
+from reknit.gossip.config import LocalNode, Preset
+from reknit.gossip.dissemination import GossipEvent
 from reknit.gossip.protocol import Gossip
 from reknit.runtime import log
 from reknit.runtime.errors import WireError
@@ -28,39 +28,44 @@ _log = log.get("gossip")
 
 
 class GossipTransport(asyncio.DatagramProtocol):
-    """One node's gossip, on the running loop; without a preset there is none, and nothing happens."""
+    """Runs one node's gossip protocol on the current event loop. Does nothing if `preset` is None."""
 
-    def __init__(self, node: str, preset: Preset | None, *, secret: str, changed: Callable[[Happening], None]) -> None:
-        self.address = ""  # where it listens, as `host:port`; empty before `open` and where that failed
-        self.core: Gossip | None = None  # the protocol; None before `begin` and where `open` failed
-        self.dropped = 0  # datagrams that did not open
+    def __init__(
+        self, node: str, preset: Preset | None, *, secret: str, changed: Callable[[GossipEvent], None]
+    ) -> None:
+        self.address = ""  # Listening address as `host:port`; empty until `open` succeeds.
+        self.core: Gossip | None = None  # The protocol state; None until the protocol has started.
+        self.dropped = 0  # Number of datagrams that failed authentication or decoding.
         self._node, self._preset = node, preset
-        self._seal = Seal(secret)
+        self._seal = PacketCodec(secret)
         self._changed = changed
         self._transport: asyncio.DatagramTransport | None = None
         self._at: Address = ("", 0)
         self._alarm: asyncio.TimerHandle | None = None
-        self._complained, self._quiet_until = "", 0.0
+        self._last_warning, self._quiet_until = "", 0.0
 
     def use_key(self, key_file: str, job: str) -> None:
-        """Seal with what a key file holds now, if there is one; called again and again, for it may be replaced."""
+        """Load the keys that authenticate gossip packets from a credentials file, if one is given.
+
+        The agent calls this periodically, because the credentials may be rotated.
+        """
         if key_file:
             key = read_key(key_file)
             self._seal.use(*(key.for_job(one.gossip, job) for one in key.credentials))
 
     def report(self) -> dict[str, Any]:
-        """Return what a heartbeat tells of it: the fields of `NodeHeartbeat`."""
+        """Return the gossip-related fields of `NodeHeartbeat`."""
         return self.core.report() if self.core is not None else {}
 
     async def open(self, host: str) -> str:
-        """Listen on an address of this machine; return what went wrong in words, empty if nothing did."""
+        """Bind the UDP socket for the gossip protocol. Returns an error message, or an empty string on success."""
         if self._preset is None:
             return ""
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(host, 0))
         except OSError as error:
-            return f"no gossip: UDP on {host}: {error.strerror or error}"
+            return f"gossip is disabled: failed to bind a UDP socket on {host}: {error.strerror or error}"
         self._transport = transport
         bound: socket.socket = transport.get_extra_info("socket")
         with suppress(OSError):
@@ -69,12 +74,16 @@ class GossipTransport(asyncio.DatagramProtocol):
         self.address = join(*self._at)
         return ""
 
-    def begin(self, epoch: int) -> None:
-        """Take part, if it listens; `epoch`: sequence of `node.joined`, greater for the later agent of a name."""
+    def start(self, epoch: int) -> None:
+        """Start the gossip protocol.
+
+        `epoch` is the sequence number of the agent's `node.joined` event. It tells which of two agents with the same
+        node name is newer.
+        """
         if self._transport is None or self._preset is None:
             return
         self.core = Gossip(
-            Self(self._node, epoch, self._at),
+            LocalNode(self._node, epoch, self._at),
             preset=self._preset,
             seed=int.from_bytes(os.urandom(8)),
             now=time.monotonic(),
@@ -82,13 +91,13 @@ class GossipTransport(asyncio.DatagramProtocol):
         self._flush()
 
     def meet(self, addresses: Iterable[Address]) -> None:
-        """Get to know nodes at these numeric addresses."""
+        """Contact the gossip peers at the given IP addresses and ports."""
         if self.core is not None and self._transport is not None:
-            self.core.meet(address for address in addresses if address != self._at)
+            self.core.join(address for address in addresses if address != self._at)
             self._flush()
 
     def close(self) -> None:
-        """Say goodbye and stop listening."""
+        """Announce to the gossip peers that this node is leaving, and close the UDP socket."""
         if self._alarm is not None:
             self._alarm.cancel()
         if self._transport is not None:
@@ -101,7 +110,7 @@ class GossipTransport(asyncio.DatagramProtocol):
     # ---------------------------------------------------------------------------------------------------- the loop
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        """Take one datagram in."""
+        """Authenticate a received datagram and pass it to the gossip protocol."""
         if self.core is None or self._transport is None:
             return
         source = (addr[0], addr[1])
@@ -109,13 +118,13 @@ class GossipTransport(asyncio.DatagramProtocol):
             packet = self._seal.open(data)
         except WireError as error:
             self.dropped += 1
-            self._complain(f"a datagram from {join(*source)} was dropped: {error}")
+            self._warn(f"a datagram from {join(*source)} was dropped: {error}")
             return
         self.core.on_packet(time.monotonic(), packet, source)
         self._flush()
 
     def error_received(self, exc: Exception) -> None:
-        """A datagram could not be delivered: who does not listen will be found silent, that is all."""
+        """Ignore a UDP delivery error. The gossip protocol detects unreachable peers by their missing replies."""
 
     def _on_alarm(self) -> None:
         if self.core is not None and self._transport is not None:
@@ -125,8 +134,8 @@ class GossipTransport(asyncio.DatagramProtocol):
     def _flush(self) -> None:
         assert self.core is not None
         self._send()
-        for happening in self.core.happened():
-            self._changed(happening)
+        for event in self.core.take_events():
+            self._changed(event)
         if self._alarm is not None:
             self._alarm.cancel()
         loop = asyncio.get_running_loop()
@@ -138,11 +147,11 @@ class GossipTransport(asyncio.DatagramProtocol):
         for address, packet in self.core.transmit():
             try:
                 self._transport.sendto(self._seal.close(packet), address)
-            except (OSError, ValueError, WireError) as error:  # ValueError: an address of the other family
-                self._complain(f"a datagram to {join(*address)} was not sent: {error}")
+            except (OSError, ValueError, WireError) as error:  # ValueError means that the address family is wrong.
+                self._warn(f"a datagram to {join(*address)} was not sent: {error}")
 
-    def _complain(self, text: str) -> None:
-        """Log the first of a kind: a stranger that sends garbage shall not fill the log."""
-        if text != self._complained and time.monotonic() >= self._quiet_until:
-            self._complained, self._quiet_until = text, time.monotonic() + 10.0
+    def _warn(self, text: str) -> None:
+        """Log a warning with rate limiting, so that an unauthenticated peer cannot flood the log."""
+        if text != self._last_warning and time.monotonic() >= self._quiet_until:
+            self._last_warning, self._quiet_until = text, time.monotonic() + 10.0
             _log.warning(text, node=self._node)

@@ -3,9 +3,9 @@
     agent:  will = LastWill.write(endpoint, job, node)   ── in the environment ──►   guard:  read_will(agent, text)
             will.arrived(seq)                                                                WillPublisher(…).start()
 
-The kernel closes the connection of an agent that is killed after it has freed the process's memory, and so with the
-workers that die at the same time: tens of milliseconds until somebody who dials them is refused. The guard waits for
-the agent's lifeline instead, says that all of the node is gone, and sees to it: some milliseconds.
+The kernel closes the sockets of a killed process only after freeing its memory, so TCP probes of the agent and its
+workers take tens of milliseconds to be refused. The guard waits on the agent's liveness lock instead. Within
+milliseconds, it publishes that the node is gone and kills the node's remaining processes.
 """
 
 from __future__ import annotations
@@ -21,52 +21,55 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentLeft
 from reknit.runtime.errors import ReknitError, Unauthorized
-from reknit.worker.process.liveness_lock import Lifeline
+from reknit.worker.process.liveness_lock import LivenessLock
 
 from . import procfs
 
 
 class WillMessage(msgspec.Struct, frozen=True, kw_only=True):
-    """The will as the guard reads it."""
+    """The data that the orphan guard process needs to publish `node.left` if the agent dies."""
 
     endpoint: Endpoint
     job: str
     node: str
     line: int
-    """The agent's descriptor of its lifeline."""
+    """The agent's file descriptor of its liveness lock."""
 
 
 class LastWill:
-    """The agent's side. To be written by its main thread, whose end is the end of the process."""
+    """Prepares the `node.left` event that is published on the agent's behalf if it dies (a last will, as in MQTT).
 
-    def __init__(self, text: WillMessage, line: Lifeline) -> None:
+    Create this object in the agent's main thread, which holds the liveness lock.
+    """
+
+    def __init__(self, text: WillMessage, line: LivenessLock) -> None:
         self._text, self._line = text, line
 
     @classmethod
     def write(cls, endpoint: Endpoint, job: str, node: str) -> Self | None:
-        """Write it; None where this machine has no lifelines: then the broker and who dials the workers tell."""
+        """Prepare the message to publish if the agent dies. Returns None if liveness locks are not supported."""
         try:
-            line = Lifeline.make()
+            line = LivenessLock.make()
             line.hold()
         except OSError:
             return None
         return cls(WillMessage(endpoint=endpoint, job=job, node=node, line=line.fileno()), line)
 
     def arrived(self, seq: int) -> None:
-        """From now on it counts: of the agent whose `node.joined` has this sequence."""
+        """Enable the agent's last-will message, given the sequence number of its `node.joined` event."""
         self._line.note = seq
 
     @property
     def text(self) -> str:
-        """For the guard's environment."""
+        """The agent's last-will message as JSON, to be passed to the orphan guard in an environment variable."""
         return msgspec.json.encode(self._text).decode()
 
 
-def read_will(agent: int, text: str) -> tuple[WillMessage, Lifeline] | None:
-    """Read a will and take the other end of the agent's lifeline; None if that cannot be had."""
+def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
+    """Decode an agent's last-will message and open the lock that signals its death. Returns None if either fails."""
     try:
         will = msgspec.json.decode(text, type=WillMessage)
-        line = Lifeline(os.open(f"/proc/{agent}/fd/{will.line}", os.O_RDWR | os.O_CLOEXEC))
+        line = LivenessLock(os.open(f"/proc/{agent}/fd/{will.line}", os.O_RDWR | os.O_CLOEXEC))
     except (OSError, msgspec.MsgspecError):
         return None
     line.sent()
@@ -76,49 +79,52 @@ def read_will(agent: int, text: str) -> tuple[WillMessage, Lifeline] | None:
 # ----------------------------------------------------------------------------------------------------- The guard's side
 
 
-_LOOK_UP = 10.0
-"""Seconds after which the thread looks whether the lock is still there; it is woken long before that."""
+_WAIT_TIMEOUT = 10.0
+"""Timeout in seconds of each wait on the liveness lock. The agent's death ends the wait immediately."""
 _CONNECT = 2.0
 _PAUSE, _LONGEST_PAUSE = 0.2, 5.0
-"""Seconds between two tries to reach the broker."""
-_SAY_WITHIN = 1.0
-"""Seconds that the guard stays for the broker's word that it has it."""
+"""Initial and maximum backoff, in seconds, between attempts to connect to the broker."""
+_PUBLISH_TIMEOUT = 1.0
+"""Seconds that the orphan guard waits for the broker to acknowledge the last-will message."""
 
 
 class WillPublisher:
-    """Says that a node is gone, once, when its agent has ended.
+    """Publishes `node.left` from the orphan guard process when the agent dies.
 
-    The event has the id that the agent's own farewell has: whichever comes first is stored, the other not. Nothing is
-    killed before it is said, which would cost time: the agent's end is the end of its node in any case, by the guard's
-    hand, or by the kernel's if the guard is killed too (each process below it ends with its parent).
+    The event has the same message ID as the agent's own `node.left`, so only the first of the two is stored. The guard
+    publishes before it kills the workers, to save time. That is safe because the workers cannot survive: if the guard
+    is killed too, the kernel kills each descendant when its parent dies.
     """
 
-    def __init__(self, will: WillMessage, line: Lifeline, agent: int) -> None:
-        """Prepare. `line`: broken when the agent ends."""
+    def __init__(self, will: WillMessage, line: LivenessLock, agent: int) -> None:
+        """Create the publisher of the agent's last-will message.
+
+        `line` is a lock that is released when the agent dies.
+        """
         self._will, self._line, self._agent = will, line, agent
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
 
     def start(self) -> None:
-        """Watch from now on; the broker is connected to as soon as there is one."""
+        """Start a thread that connects to the broker and waits for the agent's death."""
         self._thread.start()
 
     def finish(self) -> None:
-        """Return when it is said, if there is something to say; soon in any case."""
+        """If the agent has died, wait briefly for its last-will message to be published."""
         if procfs.is_ending(self._agent):
-            self._thread.join(_SAY_WITHIN)
+            self._thread.join(_PUBLISH_TIMEOUT)
 
     def _run(self) -> None:
-        with suppress(OSError):  # the lock cannot be waited for: others will notice
+        with suppress(OSError):  # If the wait fails, the other failure detectors notice the death.
             bus = self._connected()
             if bus is None:
                 return
-            while not self._line.broken(_LOOK_UP):
+            while not self._line.broken(_WAIT_TIMEOUT):
                 pass
-            if procfs.is_ending(self._agent):  # an exec breaks it too
-                self._say(bus)
+            if procfs.is_ending(self._agent):  # An exec also releases the lock.
+                self._publish(bus)
 
     def _connected(self) -> BusThread | None:
-        """Reach the broker; None if it refuses us, or the agent ends before."""
+        """Connect to the broker with retries. Returns None if access is denied or the agent dies first."""
         pause = 0.0
         while not self._line.broken(pause):
             bus = BusThread(self._will.endpoint, source=f"guard/{self._will.node}")
@@ -132,11 +138,11 @@ class WillPublisher:
                 return bus
         return None
 
-    def _say(self, bus: BusThread) -> None:
+    def _publish(self, bus: BusThread) -> None:
         joined = self._line.note
         if not joined:
-            return  # it never came
+            return  # The node never joined.
         node = self._will.node
-        event = AgentLeft(node=node, reason=f"its agent (pid {self._agent}) ended", arrival=joined, swept=True)
+        event = AgentLeft(node=node, reason=f"its agent (pid {self._agent}) died", arrival=joined, swept=True)
         with suppress(ReknitError):
-            bus.publish(self._will.job, event, id=f"left/{node}/{joined}", deadline=_SAY_WITHIN)
+            bus.publish(self._will.job, event, id=f"left/{node}/{joined}", deadline=_PUBLISH_TIMEOUT)

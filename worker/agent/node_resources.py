@@ -1,4 +1,4 @@
-"""What the node has left for its workers: memory, disk, processors. Told with each of the agent's heartbeats."""
+"""Measures the node's free memory, free disk space and CPU load for the agent's heartbeats."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from .procfs import resident_bytes
 _PRESSURE = Path("/proc/pressure")
 
 
-class Figures(TypedDict):
-    """Fields of a node's heartbeat."""
+class ResourceMetrics(TypedDict):
+    """The resource fields of a node heartbeat."""
 
     load: float
     memory_free: int
@@ -27,51 +27,51 @@ class Figures(TypedDict):
 
 
 class Disk:
-    """How much is free on the disk of a folder.
+    """Tracks the free space on the file system of a directory.
 
-    Looked up by a thread that nobody waits for: a file server that does not answer must not stop the heartbeats.
+    A background thread takes the measurement, so that an unresponsive file server cannot block the heartbeats.
     """
 
-    def __init__(self, folder: str) -> None:
-        self._folder = folder or "."
-        self._looking: threading.Thread | None = None
-        self.free = 0  # bytes; 0: not known yet
+    def __init__(self, directory: str) -> None:
+        self._directory = directory or "."
+        self._thread: threading.Thread | None = None
+        self.free = 0  # Free bytes; 0 if unknown.
 
-    def look(self) -> None:
-        """Find out anew, unless the last time has not ended."""
-        if self._looking is None or not self._looking.is_alive():
-            self._looking = threading.Thread(target=self._look, name="disk", daemon=True)
-            self._looking.start()
+    def refresh(self) -> None:
+        """Start measuring the free disk space in the background, unless a measurement is still running."""
+        if self._thread is None or not self._thread.is_alive():
+            self._thread = threading.Thread(target=self._measure, name="disk", daemon=True)
+            self._thread.start()
 
-    def _look(self) -> None:
+    def _measure(self) -> None:
         try:
-            self.free = shutil.disk_usage(self._folder).free
+            self.free = shutil.disk_usage(self._directory).free
         except OSError:
             self.free = 0
 
 
-def figures(pids: Collection[int], disk: Disk, limit: int) -> Figures:
-    """Look at the node now; `limit`: bytes that its workers may take together, 0 for any."""
+def measure_resources(pids: Collection[int], disk: Disk, limit: int) -> ResourceMetrics:
+    """Measure the node's resources. `limit` is the total memory allowed for its workers in bytes, or 0 for no limit."""
     free = free_memory()
     if limit:
-        free = min(free, max(limit - sum(map(resident_bytes, pids)), 1))  # 0 would say that nothing is known
-    return Figures(load=os.getloadavg()[0], memory_free=free, disk_free=disk.free, pressure=pressure())
+        free = min(free, max(limit - sum(map(resident_bytes, pids)), 1))  # 0 would mean unknown.
+    return ResourceMetrics(load=os.getloadavg()[0], memory_free=free, disk_free=disk.free, pressure=pressure())
 
 
-def room(threads: int) -> int:
-    """Return how many workers the node is good for: one an accelerator, else one for each `threads` of its cores."""
-    cards = sum(path.name[6:].isdecimal() for path in Path("/dev").glob("nvidia*"))
-    return cards or max(1, usable_cores() // max(1, threads))
+def worker_capacity(threads: int) -> int:
+    """Return the node's worker capacity: one worker per GPU, or without GPUs one per `threads` cores."""
+    gpus = sum(path.name[6:].isdecimal() for path in Path("/dev").glob("nvidia*"))
+    return gpus or max(1, usable_cores() // max(1, threads))
 
 
-def pressure(folder: Path = _PRESSURE) -> dict[str, float]:
-    """Return, for memory and io, the share of the last ten seconds in which all work stood still for want of it."""
+def pressure(directory: Path = _PRESSURE) -> dict[str, float]:
+    """Return the fraction of the last ten seconds in which all tasks were stalled on memory and on I/O (Linux PSI)."""
     found: dict[str, float] = {}
-    for what in ("memory", "io"):
+    for resource in ("memory", "io"):
         try:
-            words = (folder / what).read_text().partition("full ")[2].split()
-        except OSError:  # a kernel that does not say
+            fields = (directory / resource).read_text().partition("full ")[2].split()
+        except OSError:  # The kernel does not support pressure stall information.
             continue
-        if words and words[0].startswith("avg10="):
-            found[what] = float(words[0].removeprefix("avg10=")) / 100
+        if fields and fields[0].startswith("avg10="):
+            found[resource] = float(fields[0].removeprefix("avg10=")) / 100
     return found

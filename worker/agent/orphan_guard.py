@@ -1,8 +1,8 @@
-"""The process between agent and forkserver: whatever way the agent ends, nothing of its node stays behind.
+"""The orphan guard: a process between the agent and the forkserver that cleans up however the agent exits.
 
-It adopts all orphans below it (PR_SET_CHILD_SUBREAPER), reaps them, and when the agent or the forkserver is gone it
-kills every descendant until none is left. If the agent could not say that it goes, the guard says it (`last_will`). It
-is forked before torch is loaded, and mostly sleeps.
+The guard adopts and reaps orphaned descendants (PR_SET_CHILD_SUBREAPER). When the agent or the forkserver dies, it
+kills all descendants. If the agent could not publish `node.left`, the guard does so (see `last_will`). It is forked
+before torch is imported, and sleeps most of the time.
 """
 
 from __future__ import annotations
@@ -23,18 +23,22 @@ if TYPE_CHECKING:
     from .last_will import WillPublisher
 
 AGENT_PID = "REKNIT_AGENT_PID"
-"""Set by the agent for its forkserver alone: whose guard to be."""
+"""Environment variable that passes the agent's PID to the orphan guard."""
 AGENT_SCRATCH = "REKNIT_AGENT_SCRATCH"
-"""The same: its folder for temporary files, which an agent that was killed leaves behind."""
+"""Environment variable that passes the agent's temporary directory, which the guard removes if the agent is killed."""
 AGENT_WILL = "REKNIT_AGENT_WILL"
-"""The same: what to say when that agent ends without a word, see `last_will`."""
+"""Environment variable that passes the agent's last-will message to the orphan guard. See `last_will`."""
 _PARENT_GONE = signal.SIGUSR1
 _WATCHED = {signal.SIGCHLD, _PARENT_GONE, signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT}
 
 
-def stand_guard(agent: int, will: str = "", scratch: str = "") -> None:
-    """Fork: the child returns and becomes the forkserver, the parent never returns."""
-    with suppress(PermissionError):  # already a leader
+def start_guard(agent: int, will: str = "", scratch: str = "") -> None:
+    """Fork into a cleanup process and the forkserver.
+
+    The child returns and becomes the forkserver. The parent never returns: it becomes the orphan guard, which kills all
+    workers when the agent or the forkserver dies.
+    """
+    with suppress(PermissionError):  # The process is already a session leader.
         os.setsid()
     signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
     adopt_orphans()
@@ -45,9 +49,9 @@ def stand_guard(agent: int, will: str = "", scratch: str = "") -> None:
         die_with_parent(guard)
         return
     try:
-        # the forkserver's sockets must close when it ends, and the agent's pipes when the agent does
+        # Inherited descriptors would keep the forkserver's sockets and the agent's pipes open after their owners exit.
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))
-        executor = _executor(agent, will) if will else None
+        executor = _start_will_publisher(agent, will) if will else None
         _watch(agent, forkserver)
         sweep()
         if executor is not None:
@@ -58,18 +62,18 @@ def stand_guard(agent: int, will: str = "", scratch: str = "") -> None:
         os._exit(0)
 
 
-def _executor(agent: int, will: str) -> WillPublisher | None:
-    # now, not before the fork: the forkserver need not wait for the bus's modules
+def _start_will_publisher(agent: int, will: str) -> WillPublisher | None:
+    # Import after the fork, so that the forkserver does not wait for the broker client to load.
     try:
         last_will = import_module(".last_will", __package__)
         if (found := last_will.read_will(agent, will)) is None:
             return None
         text, line = found
-        one: WillPublisher = last_will.WillPublisher(text, line, agent)
-        one.start()
-    except Exception:  # noqa: BLE001 - no thread, no memory: others will tell, and the guard's own work goes on
+        publisher: WillPublisher = last_will.WillPublisher(text, line, agent)
+        publisher.start()
+    except Exception:  # noqa: BLE001 - The last will is optional, and the guard must keep running.
         return None
-    return one
+    return publisher
 
 
 def _watch(agent: int, forkserver: int) -> None:
@@ -81,9 +85,9 @@ def _watch(agent: int, forkserver: int) -> None:
 
 
 def sweep(spared: frozenset[int] = frozenset(), seconds: float = 10.0) -> None:
-    """Kill and reap all descendants of this process, but those spared, until none is left or the time is over."""
-    give_up = time.monotonic() + seconds
-    while time.monotonic() < give_up:
+    """Kill and reap all descendants of this process except `spared`, until none is left or `seconds` have passed."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         rows = table()
         left = descendants(rows, [os.getpid()]) - spared - descendants(rows, spared)
         if not left:

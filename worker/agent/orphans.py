@@ -15,46 +15,52 @@ from . import procfs
 from .procfs import Table, descendants
 
 # -------------------------------------------------------------------------------- Which process belongs to which worker
-# A process belongs to a worker if it is in the worker's session, descends from it, was seen to descend from it earlier
-# (`observe`), or was executed with the worker's id in its environment. What remains are processes that left the
-# session, lost their parent and were never seen before: they have become children of the guard, and a new one there
-# right after a worker's death is counted to that worker.
+# A process belongs to a worker if it is in the worker's session, descends from the worker now or did so at an earlier
+# `observe`, or has the worker's ID in its environment. A process that left the session and lost its parent before it
+# was observed becomes a child of the guard. If it first appears there just after a worker's death, it is attributed to
+# that worker.
 
 
 class ProcessOwners:
-    """Remembers who descended from whom; `marked` returns the worker id in a process's environment, or nothing."""
+    """Tracks which worker each process belongs to.
+
+    `marked` returns the worker ID in a process's environment, if any.
+    """
 
     def __init__(self, marked: Callable[[int], str]) -> None:
         self._marked = marked
         self._owners: dict[tuple[int, int], str] = {}
-        self._strangers: set[tuple[int, int]] = set()
+        self._unowned: set[tuple[int, int]] = set()
 
     def observe(self, table: Table, workers: Mapping[str, int], guard: int) -> None:
-        """Note the descendants of the living workers (id -> pid), and orphans that are nobody's."""
+        """Record the descendants of the running workers (PIDs by worker ID), and the orphans that have no owner."""
         self._owners = {key: w for key, w in self._owners.items() if _alive(table, key)}
-        self._strangers = {key for key in self._strangers if _alive(table, key)}
+        self._unowned = {key for key in self._unowned if _alive(table, key)}
         for worker, pid in workers.items():
-            for one in descendants(table, [pid]):
-                self._owners[one, table[one].started] = worker
+            for child in descendants(table, [pid]):
+                self._owners[child, table[child].started] = worker
         for pid in self._orphans(table, guard):
             if not self._owner(table, pid, workers):
-                self._strangers.add((pid, table[pid].started))
+                self._unowned.add((pid, table[pid].started))
 
     def of(self, table: Table, worker: str, pid: int, others: Mapping[str, int], guard: int) -> set[int]:
-        """Return what a dead worker left behind; `others`: the living ones, `guard`: the parent that orphans get."""
-        mine = {p for p, row in table.items() if row.session == pid}
-        mine |= {p for (p, started), w in self._owners.items() if w == worker and _alive(table, (p, started))}
+        """Return the PIDs of the processes that a dead worker left running.
+
+        `others` maps the running workers to their PIDs, and `guard` is the PID of the process that adopts orphans.
+        """
+        owned = {p for p, row in table.items() if row.session == pid}
+        owned |= {p for (p, started), w in self._owners.items() if w == worker and _alive(table, (p, started))}
         for orphan in self._orphans(table, guard):
             owner = self._owner(table, orphan, others)
-            if owner == worker or (not owner and (orphan, table[orphan].started) not in self._strangers):
-                mine.add(orphan)
-        mine |= descendants(table, mine)
+            if owner == worker or (not owner and (orphan, table[orphan].started) not in self._unowned):
+                owned.add(orphan)
+        owned |= descendants(table, owned)
         spared = {p for w, p in others.items() if w != worker}
         spared |= descendants(table, spared)
-        return {p for p in mine - spared if table[p].state != "Z"}
+        return {p for p in owned - spared if table[p].state != "Z"}
 
     def _orphans(self, table: Table, guard: int) -> list[int]:
-        # the forkserver is a child of the guard too, in the guard's own session
+        # Exclude the forkserver, which is a child of the guard in the guard's own session.
         return (
             [p for p, row in table.items() if row.parent == guard and row.session != table[guard].session]
             if guard in table
@@ -77,58 +83,58 @@ def _alive(table: Table, key: tuple[int, int]) -> bool:
 # ------------------------------------------------------------------------------------------------------ Killing orphans
 
 
-_PATIENCE = 5.0
+_KILL_TIMEOUT = 5.0
 _PAUSE = 0.005
 
 
 class OrphanKiller:
-    """Ends the descendants of workers that have ended; the guard, their new parent, reaps them."""
+    """Kills the descendants of dead workers. The orphan guard, their new parent, reaps them."""
 
     def __init__(self) -> None:
-        self._kin = ProcessOwners(_marked)
+        self._process_owners = ProcessOwners(_marked)
         self._observed: object = None
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}
 
     def observe(self, workers: Mapping[str, int], guard: int) -> None:
-        """Note who descends from the living workers (id -> pid)."""
+        """Record the descendants of the running workers, given as PIDs by worker ID."""
         now = procfs.pids(), dict(workers), guard
-        if now != self._observed:  # a process gets another parent only when one ends
+        if now != self._observed:  # Processes are only reparented when one exits.
             self._observed = now
-            self._kin.observe(procfs.table(), workers, guard)
+            self._process_owners.observe(procfs.table(), workers, guard)
 
-    def begin(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> None:
-        """Kill what a worker left behind, and go on until nothing is left."""
+    def start(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> None:
+        """Kill the processes that a dead worker left running, and rescan in the background until none is left."""
         self._kill(worker, pid, others, guard)
         self._sweeps[worker] = asyncio.get_running_loop().create_task(self._sweep(worker, pid, others, guard))
 
     async def gone(self, worker: str) -> set[int]:
-        """Wait until nothing of the worker's last process is left; return what did not end in 5 s."""
+        """Wait for the processes that a dead worker left running to exit. Returns the PIDs still alive after 5 s."""
         sweep = self._sweeps.get(worker)
         return await asyncio.shield(sweep) if sweep is not None else set()
 
     async def _sweep(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> set[int]:
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + _PATIENCE
-        # one clean look is not enough: a process forked during the look is in none
+        deadline = loop.time() + _KILL_TIMEOUT
+        # Require two clean scans, because a single scan misses a process that is forked during it.
         clean = 0
         while clean < 2:
             left = self._kill(worker, pid, others, guard)
-            if loop.time() > give_up:
+            if loop.time() > deadline:
                 return left
             clean = 0 if left else clean + 1
             await asyncio.sleep(_PAUSE)
         return set()
 
     def _kill(self, worker: str, pid: int, others: Mapping[str, int], guard: int) -> set[int]:
-        left = self._kin.of(procfs.table(), worker, pid, others, guard)
-        for one in left:
+        left = self._process_owners.of(procfs.table(), worker, pid, others, guard)
+        for child in left:
             with suppress(ProcessLookupError):
-                os.kill(one, signal.SIGKILL)
+                os.kill(child, signal.SIGKILL)
         return left
 
 
 def _marked(pid: int) -> str:
-    """Return the worker id in the environment that a process was executed with; empty if there is none."""
+    """Return the worker ID in the initial environment of a process, or an empty string."""
     value = procfs.environment_of(pid, WORKER)
     try:
         return str(json.loads(value)["worker"]) if value else ""

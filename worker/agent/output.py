@@ -15,16 +15,16 @@ from typing import BinaryIO
 from reknit.runtime.non_utf8_text import BYTES
 
 # ---------------------------------------------------------------------------------------------------------- The console
-# A reader that stands still (Ctrl-S, a full pipe) must not hold up heartbeats or training: lines that do not fit are
-# dropped and counted. The workers' logs hold all of them.
+# A blocked reader (Ctrl-S, a full pipe) must not delay heartbeats or training. Lines that do not fit in the buffer are
+# dropped and counted. The workers' log files still contain all lines.
 
 
 _LIMIT = 4 * 1024 * 1024
-"""Bytes that may wait."""
+"""Maximum number of bytes buffered for the console."""
 
 
 class Console:
-    """Prefixed lines, in order over both streams."""
+    """Writes prefixed lines to stdout and stderr from a background thread, preserving their order."""
 
     def __init__(self, out: BinaryIO | None = None, err: BinaryIO | None = None) -> None:
         self._files = {False: out or sys.stdout.buffer, True: err or sys.stderr.buffer}
@@ -36,22 +36,22 @@ class Console:
         self._thread = threading.Thread(target=self._write, name="display", daemon=True)
         self._thread.start()
 
-    def line(self, who: str, text: bytes, *, error: bool) -> None:
-        """Show one line of somebody."""
-        whole = b"[%s] %s\n" % (who.encode(), text)
+    def line(self, source: str, text: bytes, *, error: bool) -> None:
+        """Queue one line for the console, prefixed with the name of the worker or node that produced it."""
+        whole = b"[%s] %s\n" % (source.encode(), text)
         with self._ready:
             if self._waiting + len(whole) > _LIMIT:
                 self._dropped += 1
                 return
             self._put(error, whole)
 
-    def say(self, who: str, text: str) -> None:
-        """Show the agent's own words on stderr, each line of them."""
+    def report(self, source: str, text: str) -> None:
+        """Print a message from the agent on stderr, with a prefix on each line."""
         for line in text.splitlines():
-            self.line(who, line.encode(errors=BYTES), error=True)
+            self.line(source, line.encode(errors=BYTES), error=True)
 
     def close(self, seconds: float) -> None:
-        """Write what waits and end; gives up after so many seconds."""
+        """Flush the buffered console output and stop the writer thread, waiting at most `seconds`."""
         with self._ready:
             self._closed = True
             self._ready.notify()
@@ -82,38 +82,37 @@ class Console:
             file.write(whole)
             file.flush()
         except (OSError, ValueError):
-            # nobody reads any more (a closed terminal, a launcher that was killed): training goes on, the logs have it
+            # The terminal was closed or the launcher was killed. Training continues, and the log files have the output.
             return
 
 
 # ------------------------------------------------------------------------------------------ Deduplication of tracebacks
-# So is what reknit itself has to say of a script: each worker finds it, and each that takes another one's place.
+# Repeated tracebacks are shortened on the console. Repeated "reknit: " warnings are dropped, because every worker and
+# every replacement prints them. The workers' log files contain everything.
 #
-#     seen = SeenTracebacks()                               one a node
-#     stream = TracebackFilter(seen)                   one a stream of a process
+#     seen = SeenTracebacks()                     one per node
+#     stream = TracebackFilter(seen)              one per output stream
 #     for line in …: show(*stream.take(line))
-#     show(*stream.rest())                        when the stream ends
-#
-# The workers' logs hold all of them.
+#     show(*stream.rest())                        at the end of the stream
 
 
 _HEAD = b"Traceback (most recent call last):"
-_OURS = b"reknit: "
+_REKNIT_PREFIX = b"reknit: "
 _MAX_TRACEBACK_LINES = 2000
-"""Lines of a traceback beyond which it is shown as it comes."""
+"""Maximum number of traceback lines to buffer. Longer tracebacks are printed without deduplication."""
 _MAX_TRACEBACKS = 1000
-"""Tracebacks that are remembered; then the oldest is forgotten."""
+"""Number of tracebacks to remember for deduplication. The oldest is evicted first."""
 _ADDRESS = re.compile(rb"0x[0-9a-fA-F]+")
 
 
 class SeenTracebacks:
-    """The tracebacks that were there, whatever the addresses in them."""
+    """The set of tracebacks that have been printed, ignoring memory addresses in them."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, None] = {}
 
     def note(self, whole: bytes) -> bool:
-        """Note a traceback; False if it was there before."""
+        """Record a traceback, and return whether it is new."""
         key = _ADDRESS.sub(b"0x", whole)
         new = key not in self._known
         self._known.pop(key, None)
@@ -124,36 +123,39 @@ class SeenTracebacks:
 
 
 class TracebackFilter:
-    """One stream's lines, its repeated tracebacks made short."""
+    """Filters one output stream, replacing each repeated traceback with a single line."""
 
     def __init__(self, seen: SeenTracebacks) -> None:
         self._seen = seen
         self._held: list[bytes] = []
 
     def take(self, line: bytes) -> list[bytes]:
-        """Take the next line; returns what is to be shown now."""
+        """Process the next line of a worker's output, and return the lines to print.
+
+        Tracebacks are held until complete.
+        """
         if not self._held:
             if line != _HEAD:
-                return [line] if not line.startswith(_OURS) or self._seen.note(line) else []
+                return [line] if not line.startswith(_REKNIT_PREFIX) or self._seen.note(line) else []
             self._held = [line]
             return []
         if line == _HEAD:
             held, self._held = self._held, [line]
             return held
         self._held.append(line)
-        # the calls are indented; the exception is not, and ends it
+        # Stack frames are indented. The exception line is not, and it ends the traceback.
         if line and not line.startswith(b" "):
             return self._ended(line)
         return self.rest() if len(self._held) >= _MAX_TRACEBACK_LINES else []
 
     def rest(self) -> list[bytes]:
-        """Return what was held back for its end, which does not come."""
+        """Return and clear the buffered lines of an incomplete traceback."""
         held, self._held = self._held, []
         return held
 
     def _ended(self, error: bytes) -> list[bytes]:
         whole = self.rest()
-        # how often is told once, at the end of the run, of all nodes together
+        # The summary at the end of the run reports the number of occurrences across all nodes.
         return whole if self._seen.note(b"\n".join(whole)) else [error + b" (same error again; see the log)"]
 
 
@@ -162,59 +164,60 @@ class TracebackFilter:
 
 TAIL_LINES = 40
 _TAIL_LINE = 500
-"""Bytes of a line that the tail keeps."""
+"""Maximum length in bytes of a line in the stderr tail."""
 _LONGEST_LINE = 64 * 1024
-_AT_ONCE = 256 * 1024
-"""Bytes read before others get their turn."""
+_MAX_READ = 256 * 1024
+"""Maximum number of bytes to read from one pipe before returning to the event loop."""
 _PIPE = 1024 * 1024
-"""No pipe holds more: what comes after is not of the process that has ended, but of one that it left behind."""
+"""Maximum capacity of a pipe. Any further output comes from an orphan, not from the process that exited."""
 
 
 class Log:
-    """`<log_dir>/<worker>.log`, appended by all processes of a worker id; without a directory nothing is kept.
+    """The log file `<directory>/<worker>.log`, to which all processes of one worker ID append.
 
-    After `most` bytes (0: never) it is begun anew; the one before stays beside it, as `.1`.
+    The file is rotated to `.1` when it reaches `max_bytes`; 0 disables rotation. If `directory` is empty, output is
+    discarded.
     """
 
-    def __init__(self, directory: str, worker: str, most: int = 0) -> None:
-        self._most = most
+    def __init__(self, directory: str, worker: str, max_bytes: int = 0) -> None:
+        self._max_bytes = max_bytes
         self._size = 0
         self.path = str(Path(directory) / f"{worker}.log") if directory else ""
-        self._trouble = ""
-        self._told = False
+        self._problem = ""
+        self._reported = False
         self._file: int | None = None
         if self.path:
             try:
                 Path(directory).mkdir(0o700, parents=True, exist_ok=True)
                 self._open()
             except OSError as error:
-                self._trouble = f"no log {self.path}: {error}"
+                self._problem = f"failed to open log file {self.path}: {error}"
 
     def trouble(self) -> str:
-        """Return, once, why the log is missing or not whole; empty otherwise."""
-        if self._told or not self._trouble:
+        """Return the first error that occurred while writing the log file, once. Otherwise return an empty string."""
+        if self._reported or not self._problem:
             return ""
-        self._told = True
-        return self._trouble
+        self._reported = True
+        return self._problem
 
     def write(self, data: bytes) -> None:
-        """Append; a full disk does not stop anything, see `trouble`."""
-        if self._most and self._size + len(data) > self._most:
-            self._begin_anew()
+        """Append data to the log file. Errors such as a full disk are not raised; `trouble` reports them."""
+        if self._max_bytes and self._size + len(data) > self._max_bytes:
+            self._rotate()
         self._size += len(data)
         while self._file is not None and data:
             try:
                 data = data[os.write(self._file, data) :]
             except OSError as error:
-                self._trouble = self._trouble or f"log {self.path} is not whole: {error}"
+                self._problem = self._problem or f"log file {self.path} is incomplete: {error}"
                 return
 
     def _open(self) -> None:
         self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = os.fstat(self._file).st_size
 
-    def _begin_anew(self) -> None:
-        """Put the file aside, in the place of the one that was put aside before; if that fails it goes on to grow."""
+    def _rotate(self) -> None:
+        """Rotate the log file, replacing the previous backup. If that fails, the file keeps growing."""
         self._size = 0
         if self._file is None:
             return
@@ -224,39 +227,42 @@ class Log:
             self._file = None
             self._open()
         except OSError as error:
-            self._trouble = self._trouble or f"log {self.path} cannot be begun anew: {error}"
+            self._problem = self._problem or f"failed to rotate log file {self.path}: {error}"
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the log file."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
 
 class Output:
-    """One stream of one process, from our end of its pipe, which does not block."""
+    """Reads one output stream of a worker process from a non-blocking pipe."""
 
     def __init__(
-        self, fd: int, who: str, log: Log, display: Console, *, error: bool, seen: SeenTracebacks | None = None
+        self, fd: int, source: str, log: Log, display: Console, *, error: bool, seen: SeenTracebacks | None = None
     ) -> None:
         self.fd = fd
         self.ended = False
         self.forward: Callable[[bytes], None] | None = None
-        """If set, receives the output instead of the display, and an empty chunk at the end of the stream."""
-        self._who, self._log, self._display, self._error = who, log, display, error
+        """If set, a callback that receives the worker's output instead of the console, and `b""` at EOF."""
+        self._source, self._log, self._display, self._error = source, log, display, error
         self._rest = b""
         self._tracebacks = TracebackFilter(seen if seen is not None else SeenTracebacks())
         self._tail: deque[bytes] = deque(maxlen=TAIL_LINES)
 
     @property
     def tail(self) -> str:
-        """The last lines."""
+        """The last lines that the worker wrote to stderr, for error reports."""
         return b"\n".join(self._tail).decode(errors=BYTES)
 
     def read(self, *, everything: bool = False) -> None:
-        """Take what the pipe holds; `everything`: until it is empty, for a process that has ended."""
+        """Read the available output from the worker's pipe.
+
+        Set `everything` to drain it after the worker has exited.
+        """
         taken = 0
-        while not self.ended and taken < (_PIPE if everything else _AT_ONCE):
+        while not self.ended and taken < (_PIPE if everything else _MAX_READ):
             try:
                 data = os.read(self.fd, 64 * 1024)
             except BlockingIOError:
@@ -274,18 +280,18 @@ class Output:
             self._split(data)
 
     def stop_forwarding(self) -> None:
-        """Forward what the pipe holds, and show all later output on the display."""
+        """Drain the worker's pipe into the `forward` callback, and send all later output to the console instead."""
         self.finish()
         self.forward = None
 
     def finish(self) -> None:
-        """Take what is left, with a last line that has no end."""
+        """Read the worker's remaining output, including a final line without a newline."""
         with suppress(OSError):
             self.read(everything=True)
         self._end()
 
     def _split(self, data: bytes) -> None:
-        # a progress bar ends its lines with \r: shown like others, or nothing of it would come before its end
+        # Treat \r as a line break. Otherwise a progress bar would not appear until it has finished.
         lines = (self._rest + data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")).split(b"\n")
         self._rest = lines.pop()
         for line in lines:
@@ -312,4 +318,4 @@ class Output:
 
     def _show(self, lines: list[bytes]) -> None:
         for line in lines:
-            self._display.line(self._who, line, error=self._error)
+            self._display.line(self._source, line, error=self._error)

@@ -1,7 +1,7 @@
-"""Imported first by the forkserver: puts the guard in place, then loads what every worker needs.
+"""The forkserver's first import. It starts the orphan guard and then imports the modules that every worker needs.
 
-Nothing here may start a thread: a fork copies the calling thread only, and what the others held stays locked. numpy's
-BLAS starts its pool when it is loaded, so it is held to one thread.
+Nothing here may start a thread, because a fork copies only the calling thread and leaves the locks of other threads
+held. NumPy's BLAS starts its thread pool on import, so it is limited to one thread.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from importlib import import_module
 from reknit.runtime import process_title
 from reknit.worker.process import sigterm
 
-from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, stand_guard
+from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, start_guard
 
 PRELOAD = "REKNIT_PRELOAD_MODULES"
-"""Modules to load instead of the usual ones, with commas between; a script that needs more than torch may name that."""
+"""Environment variable with a comma-separated list of modules to preload instead of the default ones."""
 TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
-"""Names of the variables that the agent sets for the forkserver only. Scripts must not see them."""
+"""Environment variable that lists the variables that are set for the forkserver only and hidden from scripts."""
 WARM = (
     "numpy",
     "torch",
-    "torch._dynamo",  # the first optimizer made in a process imports it: 2 to 8 s for each worker
+    "torch._dynamo",  # The first optimizer imports this, which takes 2 to 8 s per worker.
     "reknit",
     "reknit.bus.bus_thread",
     "reknit.worker.integrations.substitution",
@@ -37,33 +37,33 @@ WARM = (
 def _enter() -> None:
     agent, will, scratch = (os.environ.get(name, "") for name in (AGENT_PID, AGENT_WILL, AGENT_SCRATCH))
     if agent != str(os.getppid()):
-        return  # imported by somebody else, not run by the forkserver of an agent
+        return  # This process is not an agent's forkserver.
     if sys.path and sys.path[0] == "":
-        # `python -c` looks in the working directory first: a user's queue.py there is not ours to load
+        # `python -c` searches the working directory first, where a user's queue.py would shadow the standard library.
         del sys.path[0]
-    process_title.be("reknit guard: ends what an agent leaves behind")
-    stand_guard(int(agent), will, scratch)
+    process_title.set_title("reknit guard: cleans up after the agent")
+    start_guard(int(agent), will, scratch)
     sigterm.spare()
-    process_title.be("reknit forkserver: all workers of this node end with it")
-    said = os.environ.get(PRELOAD)
+    process_title.set_title("reknit forkserver: parent of this node's workers")
+    override = os.environ.get(PRELOAD)
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
-    for name in WARM if said is None else said.replace(",", " ").split():
+    for name in WARM if override is None else override.replace(",", " ").split():
         _warm(name)
-    # what is loaded stays for ever: a worker's garbage collector need not touch, and so copy, any of it
+    # Freeze the imported objects, so that garbage collection in workers does not trigger copy-on-write.
     gc.collect()
     gc.freeze()
     threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208
     if threads > 1:
-        print(f"reknit: {threads - 1} threads run in the forkserver: workers may hang", file=sys.stderr)  # noqa: T201
+        print(f"reknit: {threads - 1} extra threads are running in the forkserver; workers may hang", file=sys.stderr)  # noqa: T201
 
 
 def _warm(name: str) -> None:
     try:
         import_module(name)
-    except Exception as error:  # noqa: BLE001  # a worker that needs it raises the same, with its traceback
+    except Exception as error:  # noqa: BLE001 - A worker that needs the module raises the same error.
         if not (isinstance(error, ModuleNotFoundError) and error.name == name):
-            print(f"reknit: {name} does not load: {error}", file=sys.stderr)  # noqa: T201
+            print(f"reknit: failed to preload {name}: {error}", file=sys.stderr)  # noqa: T201
 
 
 _enter()

@@ -1,11 +1,11 @@
-"""A forkserver that has loaded what the script imports: a replacement need not import it again.
+"""A forkserver that preloads the script's imports, so that replacement workers start faster.
 
-The node's forkserver forks it once a worker has come to its steps. It loads the packages one by one, behind everybody
-else who wants the processor, says that it is ready, and forks the workers from then on.
+The base forkserver forks this process once a worker has reached its training loop. It imports the packages one by one
+at low CPU priority, reports that it is ready, and forks all later workers.
 
-Whatever a worker could notice of that ends it, and the next one leaves the package out: threads (a fork has none of
-them), an open accelerator, random numbers that were drawn, a variable of the environment that was read and that the
-script sets, a module of the script's own.
+If an import has a side effect that a worker could observe, this process exits and the next attempt skips the package.
+Such side effects are starting threads, opening an accelerator, drawing random numbers, reading an environment variable
+that the script sets, and importing one of the user's modules.
 """
 
 from __future__ import annotations
@@ -35,49 +35,52 @@ READY = ""
 _ACCELERATORS = ("/dev/nvidia", "/dev/kfd", "/dev/dri", "/dev/accel", "/dev/davinci")
 _MODULE = "<module>"
 _WITHOUT_THREADS = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
-"""Variables by which packages start no thread when they are loaded. A fork does not miss the one in which pyarrow's
-allocator tidies up; for its sake pandas, datasets and transformers would be left out wherever pyarrow is installed."""
+"""Environment variables that stop packages from starting threads on import.
+
+The background thread of pyarrow's allocator is optional. Without this setting, pandas, datasets and transformers could
+not be preloaded wherever pyarrow is installed.
+"""
 
 
-class Unfit(BaseException):
-    """A package that can't be loaded ahead of time; no `except Exception` of an import may hide it."""
+class NotPreloadable(BaseException):
+    """Raised if a package cannot be preloaded. It is a `BaseException` so that `except Exception` cannot hide it."""
 
     def __init__(self, packages: Sequence[str], why: str) -> None:
         super().__init__(*packages)
         self.packages, self.why = tuple(dict.fromkeys(packages)), why
 
 
-def main(address: str, told: Connection, imports: Imports, without: frozenset[str], key: bytes) -> NoReturn:
-    """Load the packages, say so, and fork workers until the agent ends.
+def main(address: str, status_pipe: Connection, imports: Imports, without: frozenset[str], key: bytes) -> NoReturn:
+    """Preload the packages, report the result, and fork workers until the agent exits.
 
     Args:
-        address: of the socket to listen at, a path.
-        told: gets `(packages, why)` that are unfit, and then this process ends; or `READY`.
-        imports: see there.
-        without: packages that are known to be unfit.
-        key: what whoever wants a worker must know; empty before Python 3.14.
+        address: Path of the Unix socket to listen on.
+        status_pipe: Receives `READY`, or `(packages, reason)` if preloading failed and this process exits.
+        imports: The imports that the first worker recorded.
+        without: Packages that are known not to support preloading.
+        key: The forkserver's authentication key; empty before Python 3.14.
     """
-    os.setsid()  # where sessions share the processor as groups, only a group can stand back
+    os.setsid()  # With autogroup scheduling, CPU priority can only be lowered for a whole session.
     die_with_parent(os.getppid())
     sigterm.spare()
-    process_title.be("reknit forkserver: loads what the script imports")
+    process_title.set_title("reknit forkserver: preloading the script's imports")
     try:
-        with cpu_priority.stood_back(), _silent():
+        with cpu_priority.lowered_priority(), _suppress_output():
             load(imports, without)
-    except Unfit as unfit:
-        told.send((unfit.packages, unfit.why))
+    except NotPreloadable as error:
+        status_pipe.send((error.packages, error.why))
         os._exit(0)
     gc.collect()
     gc.freeze()
-    process_title.be("reknit forkserver: has loaded what the script imports")
+    process_title.set_title("reknit forkserver: preloaded the script's imports")
     listener = socket(AF_UNIX)
     listener.bind(address)
     Path(address).chmod(0o600)
     listener.listen()
-    told.send(READY)
-    # its end of file says that the agent has gone; a copy, since each child closes the number that is given here
-    alive = os.dup(told.fileno())
-    told.close()
+    status_pipe.send(READY)
+    # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes the descriptor.
+    alive = os.dup(status_pipe.fileno())
+    status_pipe.close()
     more = {}
     if key:
         more["authkey_r"], end = os.pipe()
@@ -88,19 +91,19 @@ def main(address: str, told: Connection, imports: Imports, without: frozenset[st
 
 
 def load(imports: Imports, without: frozenset[str]) -> None:
-    """Import modules, in this order.
+    """Preload the modules that the first worker imported, in order, and check each import for side effects.
 
     Args:
-        imports: see there.
-        without: packages to leave out, with all that import them.
+        imports: The imports that the first worker recorded.
+        without: Packages to skip. A package that imports one of them cannot be preloaded either.
 
     Raises:
-        Unfit: a worker would notice that one of them was loaded before it began.
+        NotPreloadable: If preloading a package has a side effect that a worker could observe.
     """
     if shadowed := sorted(sys.modules.keys() & set(imports.own) - {"__main__", "__mp_main__"}):
         packages = [name.partition(".")[0] for name in imports.modules]
         if not without.issuperset(packages):
-            raise Unfit(packages, f"the script has its own module named {shadowed[0]}")
+            raise NotPreloadable(packages, f"the script has its own module named {shadowed[0]}")
     argv = sys.argv
     without |= frozenset(imports.taken)
     quiet = {name: value for name, value in _WITHOUT_THREADS.items() if name not in os.environ}
@@ -115,15 +118,15 @@ def load(imports: Imports, without: frozenset[str]) -> None:
                 may_draw = index < imports.unseeded
                 random.seed()
                 random.random()  # The first draw after a seeding changes the key.
-                known, chance = set(sys.modules), _chance(may_draw=may_draw)
+                known, rng_state = set(sys.modules), _rng_state(may_draw=may_draw)
                 try:
                     importlib.import_module(name)
-                except Unfit:
+                except NotPreloadable:
                     raise
-                except BaseException:  # noqa: BLE001, S110 - the script imports it itself, and it raises there
+                except BaseException:  # noqa: BLE001, S110 - The error is raised again when the script imports it.
                     pass
-                new = {one: sys.modules[one] for one in sys.modules.keys() - known}
-                watch.check(name, new, same_chance=chance.items() <= _chance(may_draw=may_draw).items())
+                new = {item: sys.modules[item] for item in sys.modules.keys() - known}
+                watch.check(name, new, rng_unchanged=rng_state.items() <= _rng_state(may_draw=may_draw).items())
     finally:
         os.environ.__class__ = watch.plain
         sys.meta_path.remove(watch)
@@ -133,7 +136,7 @@ def load(imports: Imports, without: frozenset[str]) -> None:
 
 
 class _Watch:
-    """Looks at what a package does while it is imported."""
+    """Detects side effects of a package while it is being imported."""
 
     def __init__(self, imports: Imports, without: frozenset[str]) -> None:
         self.plain = type(os.environ)
@@ -145,17 +148,22 @@ class _Watch:
         self._last = ""
 
     def find_spec(self, name: str, path: Any, target: ModuleType | None = None) -> ModuleSpec | None:  # noqa: ARG002
-        """See `importlib.abc.MetaPathFinder`: finds nothing, but is asked first."""
+        """Check each import before the real finders run. Implements `MetaPathFinder`, but never finds a module."""
         package = name.partition(".")[0]
         if package in self._without or package in self._own:
-            raise Unfit(_importing(), f"it imports {package}" + ", which is yours" * (package in self._own))
+            raise NotPreloadable(
+                _importing(), f"it imports {package}" + ", one of your own modules" * (package in self._own)
+            )
         if self._started_threads():
-            raise Unfit((*_importing(), self._last), "it starts threads")
+            raise NotPreloadable((*_importing(), self._last), "it starts threads")
         self._last = package
         return None
 
     def _started_threads(self) -> bool:
-        """Return whether threads run that a fork would lose. Libraries such as OpenBLAS stop theirs before a fork."""
+        """Return whether an import has started threads that would not survive a fork.
+
+        Threads of libraries that stop them before a fork, such as OpenBLAS, do not count.
+        """
         if _threads() > self._threads:
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 if (child := os.fork()) == 0:
@@ -164,35 +172,37 @@ class _Watch:
         return _threads() > self._threads
 
     def reads(self, variable: str) -> None:
-        """A variable of the environment is read."""
+        """Record that the package being imported has read an environment variable."""
         if variable in self._environment and variable not in self._read:
             self._read[variable] = _importing()
 
-    def check(self, name: str, new: Mapping[str, object], *, same_chance: bool) -> None:
-        """Look after an import.
+    def check(self, name: str, new: Mapping[str, object], *, rng_unchanged: bool) -> None:
+        """Check a completed import for side effects.
 
         Args:
-            name: what was imported.
-            new: modules that are loaded now, and were not before.
-            same_chance: no random numbers were drawn.
+            name: The module that was imported.
+            new: All modules that the import loaded.
+            rng_unchanged: Whether the import left the random number generators unchanged.
 
         Raises:
-            Unfit: see `load`.
+            NotPreloadable: If a worker could observe a side effect of the import.
         """
         package = name.partition(".")[0]
         if self._started_threads():
-            raise Unfit((package, self._last), "it starts threads")
+            raise NotPreloadable((package, self._last), "it starts threads")
         if opened := _accelerators():
-            raise Unfit((package,), f"it opens {opened}")
-        if not same_chance:
-            raise Unfit((package,), "it draws random numbers")
-        if own := packages_to_preload.of_the_user(new):
-            raise Unfit((package,), f"it imports {own[0]}, which is yours")
+            raise NotPreloadable((package,), f"it opens {opened}")
+        if not rng_unchanged:
+            raise NotPreloadable((package,), "it draws random numbers")
+        if own := packages_to_preload.user_modules(new):
+            raise NotPreloadable((package,), f"it imports {own[0]}, one of your own modules")
         now = {os.fsdecode(key): os.fsdecode(value) for key, value in vars(os.environ)["_data"].items()}
         for variable, packages in self._read.items():
-            # a package that has set it itself has done the same in the worker
+            # If the package set the variable itself, it did the same in the worker, and the digests match.
             if packages_to_preload.digest(now.get(variable)) != self._environment[variable]:
-                raise Unfit(packages or (package,), f"it reads {variable}, which the script or the launcher sets")
+                raise NotPreloadable(
+                    packages or (package,), f"it reads {variable}, which the script or the launcher sets"
+                )
         self._read.clear()
 
 
@@ -206,14 +216,14 @@ def _watched(watch: _Watch) -> type:
 
 
 def _importing() -> tuple[str, ...]:
-    """Packages whose modules are just being run, one importing the other."""
+    """Return the packages whose imports are in progress on the current call stack."""
     names: list[str] = []
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
     while frame is not None:
         if frame.f_code.co_name == _MODULE:
             names.append(str(frame.f_globals.get("__name__", "")).partition(".")[0])
         frame = frame.f_back
-    return tuple(dict.fromkeys(one for one in names if one and not one.startswith("__")))
+    return tuple(dict.fromkeys(item for item in names if item and not item.startswith("__")))
 
 
 def _threads() -> int:
@@ -229,7 +239,7 @@ def _accelerators() -> str:
     return ""
 
 
-def _chance(*, may_draw: bool) -> dict[str, Any]:
+def _rng_state(*, may_draw: bool) -> dict[str, Any]:
     found: dict[str, Any] = {"random": packages_to_preload.random_key() if may_draw else random.getstate()}
     if (numpy := sys.modules.get("numpy.random")) is not None:
         found["numpy"] = [str(part) for part in numpy.get_state()]
@@ -239,13 +249,13 @@ def _chance(*, may_draw: bool) -> dict[str, Any]:
 
 
 @contextmanager
-def _silent() -> Iterator[None]:
-    """What packages print when they are imported is in the first workers' logs."""
+def _suppress_output() -> Iterator[None]:
+    """Discard stdout and stderr. The first workers' logs already show what the packages print on import."""
     kept = [(number, os.dup(number)) for number in (1, 2)]
-    nowhere = os.open(os.devnull, os.O_WRONLY)
+    devnull = os.open(os.devnull, os.O_WRONLY)
     try:
         for number, _ in kept:
-            os.dup2(nowhere, number)
+            os.dup2(devnull, number)
         yield
     finally:
         for stream in (sys.stdout, sys.stderr):
@@ -253,4 +263,4 @@ def _silent() -> Iterator[None]:
         for number, copy in kept:
             os.dup2(copy, number)
             os.close(copy)
-        os.close(nowhere)
+        os.close(devnull)

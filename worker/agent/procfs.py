@@ -1,4 +1,4 @@
-"""What the kernel says of processes and memory, read from /proc and /sys/fs/cgroup."""
+"""Reads process and memory information from /proc and /sys/fs/cgroup."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from .decision.frozen_process import Look
+from .decision.frozen_process import ProcessSample
 
 _PROC = Path("/proc")
 _CGROUP = Path("/sys/fs/cgroup")
@@ -21,15 +21,15 @@ _SIGKILL = 1 << (signal.SIGKILL - 1)
 class Entry:
     """A row of the process table."""
 
-    parent: int  # pid of its parent
-    session: int  # its session id
-    started: int  # kernel's start time, clock ticks since boot: with the pid it names one process for ever
-    state: str  # kernel's state letter
+    parent: int  # PID of the parent process.
+    session: int  # Session ID.
+    started: int  # Start time in clock ticks since boot. Together with the PID, it identifies a process uniquely.
+    state: str  # The kernel's state letter, such as R, S or Z.
 
 
 def pids() -> set[int]:
-    """Return those of all processes of the machine."""
-    return {int(name) for name in os.listdir(_PROC) if name.isdecimal()}  # noqa: PTH208  # names only, hundreds
+    """Return the PIDs of all processes on the machine."""
+    return {int(name) for name in os.listdir(_PROC) if name.isdecimal()}  # noqa: PTH208 - Only the names are needed.
 
 
 def table() -> dict[int, Entry]:
@@ -38,9 +38,9 @@ def table() -> dict[int, Entry]:
 
 
 def entry(pid: int) -> Entry | None:
-    """Return one process's row, None if it is gone."""
+    """Return the process table entry for a PID, or None if the process does not exist."""
     text = _read(f"{_PROC}/{pid}/stat")
-    # the name in brackets may hold anything, brackets too
+    # The command name in parentheses can contain any character, including parentheses.
     fields = text[text.rfind(")") + 2 :].split(maxsplit=20)
     if len(fields) < 20:
         return None
@@ -48,14 +48,14 @@ def entry(pid: int) -> Entry | None:
 
 
 def is_ending(pid: int) -> bool:
-    """True if the kernel has begun to end the process's main thread, or nothing is left of the process."""
+    """Return whether the main thread of a process is exiting, or the process no longer exists."""
     text = _read(_PROC / str(pid) / "stat")
     fields = text[text.rfind(")") + 2 :].split()
     return len(fields) < 7 or fields[0] in "ZX" or bool(int(fields[6]) & _PF_EXITING)
 
 
 def is_doomed(pid: int) -> bool:
-    """True if the process was sent SIGKILL, also while the kernel has not got round to it."""
+    """Return whether a process is exiting or has a pending SIGKILL."""
     for line in _read(_PROC / str(pid) / "status").splitlines():
         if line.startswith(("SigPnd:", "ShdPnd:")) and int(line.split()[1], 16) & _SIGKILL:
             return True
@@ -76,16 +76,16 @@ def resident_bytes(pid: int) -> int:
     return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
 
 
-def look(pid: int) -> Look | None:
-    """Return the state of a process's main thread, None if it is gone."""
+def sample(pid: int) -> ProcessSample | None:
+    """Return the scheduling state of a process's main thread, or None if the process does not exist."""
     text = _read(f"{_PROC}/{pid}/status")
     letter = text.partition("\nState:")[2].lstrip()[:1]
     switches = sum(int(rest.partition("\n")[0]) for rest in text.partition("\n")[2].split("ctxt_switches:")[1:])
-    return Look(letter, switches) if letter else None
+    return ProcessSample(letter, switches) if letter else None
 
 
 def environment_of(pid: int, name: str) -> str:
-    """Return a variable of the environment that a process was executed with; empty if it has none."""
+    """Return a variable from the initial environment of a process, or an empty string if it is not set."""
     for pair in _read(_PROC / str(pid) / "environ").split("\0"):
         key, _, value = pair.partition("=")
         if key == name:
@@ -94,20 +94,20 @@ def environment_of(pid: int, name: str) -> str:
 
 
 def oom_kills() -> int:
-    """How many processes of our own cgroup the kernel's OOM killer has killed so far; 0 if the kernel does not say."""
+    """Return the number of OOM kills in this process's cgroup, or 0 if the kernel does not report it."""
     count = 0
     for line in _read(_PROC / "self" / "cgroup").splitlines():
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if number == "0" and not controllers:
             count += _counter(_CGROUP / path.lstrip("/") / "memory.events", "oom_kill")
-        elif "memory" in controllers.split(","):  # version 1
+        elif "memory" in controllers.split(","):  # cgroup v1
             count += _counter(_CGROUP / "memory" / path.lstrip("/") / "memory.oom_control", "oom_kill")
     return count
 
 
 def machine_oom_kills() -> int:
-    """How many processes of the whole machine it has killed so far."""
+    """Return the number of OOM kills on the whole machine since boot."""
     return _counter(_PROC / "vmstat", "oom_kill")
 
 
@@ -121,9 +121,10 @@ def _counter(file: Path, key: str) -> int:
 
 def _read(file: Path | str) -> str:
     try:
-        with io.FileIO(file) as raw:  # a third of the time of `read_text`: all processes are read after each death
+        # Three times as fast as `read_text`. Every death triggers a scan of all processes.
+        with io.FileIO(file) as raw:
             return raw.readall().decode(errors="replace")
-    except OSError:  # the process is gone, or the kernel has no such file: both are answers
+    except OSError:  # The process has exited, or the kernel does not provide this file.
         return ""
 
 
@@ -131,7 +132,7 @@ Table = Mapping[int, Entry]
 
 
 def descendants(table: Table, roots: Iterable[int]) -> set[int]:
-    """Return all processes below the roots, without the roots."""
+    """Return the PIDs of all descendants of `roots`, excluding the roots themselves."""
     children: dict[int, list[int]] = {}
     for pid, row in table.items():
         children.setdefault(row.parent, []).append(pid)

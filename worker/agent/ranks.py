@@ -1,4 +1,4 @@
-"""The agent's I/O for restart mode: ports, channels, output and the store of its rank processes.
+"""The agent's I/O in restart mode: the ports, control sockets and output of the ranks, and their TCPStore.
 
 ``decision/ranks.py`` decides when ranks start and stop.
 """
@@ -33,7 +33,7 @@ _LISTEN_BACKLOG = 4096
 
 @dataclasses.dataclass(slots=True)
 class RankProcess:
-    """The agent's end of one process that is idle or runs a rank."""
+    """The agent's handle of one restart-mode process, which is either idle or running a rank."""
 
     channel: socket.socket
     port: socket.socket  # Reserved for the store of rank 0, or for TensorFlow's server.
@@ -49,20 +49,20 @@ class RankProcess:
 
     @property
     def address(self) -> str:
-        """The reserved port as ``host:port``."""
+        """The address of the port that is reserved for this rank process, as ``host:port``."""
         return join(*self.port.getsockname()[:2])
 
     def close(self) -> None:
-        """Close the channel and release the port."""
+        """Close the control socket to the rank process and release its reserved port."""
         self.channel.close()
         self.port.close()
 
 
 class Ranks:
-    """The rank processes of one node.
+    """Manages the rank processes of one node in restart mode.
 
     Args:
-        context: The agent's context.
+        context: The agent's configuration.
         running: The agent's processes by worker name.
         feed: Passes an input to the agent's reducer.
         post: Publishes an event.
@@ -89,7 +89,9 @@ class Ranks:
         return worker in self._processes
 
     def prepare(self, worker: str, incarnation: int) -> tuple[RankProcess, socket.socket]:
-        """Reserve a port and create a channel for a new process. Returns both ends of the channel.
+        """Reserve a port and create a control socket pair for a new rank process.
+
+        Returns the agent's handle of the process, and the socket to pass to the process.
 
         Raises:
             OSError: If the port cannot be bound.
@@ -104,28 +106,28 @@ class Ranks:
         return RankProcess(ours, port, incarnation), theirs
 
     def add(self, worker: str, process: RankProcess) -> None:
-        """Start receiving the messages of a process that has been forked."""
+        """Start receiving control messages from a newly forked rank process."""
         self._processes[worker] = process
         asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
-        """Return a copy of the socket for the attempt's store, or ``None`` if this node does not host one."""
+        """Return a duplicate of the listening socket for the TCPStore, or ``None`` if this node does not host it."""
         master = self._processes.get(world.members[0].worker)
         if master is None or self._options.tf_config or not uses_agent_store(world):
             return None
         return master.port.dup()
 
     def start(self, world: WorldChanged, spec: JobSubmitted, *, imports_file: str, keep_ports: bool) -> None:
-        """Start the script in this node's processes.
+        """Start the training script in this node's idle rank processes.
 
         Args:
-            world: The event that assigns the ranks.
-            spec: The job's submission.
-            imports_file: Where the last rank records its imports; empty if they are already known.
-            keep_ports: Whether to keep the reserved ports bound, so that no store can take their place.
+            world: The membership change that assigns the ranks.
+            spec: The event with which the job was submitted.
+            imports_file: The file in which the last rank records its imports; empty if they are already known.
+            keep_ports: Whether to keep the reserved ports bound, so that no TCPStore can listen on them.
 
         Raises:
-            UsageError: If the options cannot be applied to a rank.
+            UsageError: If the launch options cannot be applied to a rank.
             OSError: If the log directory cannot be created.
         """
         self._generation, self._spec = world.generation, spec
@@ -154,7 +156,10 @@ class Ranks:
                 channel.send(process.channel, start, [self._console[stream] for stream in streams])
 
     def _route_output(self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None) -> list[int]:
-        """Connect the pipes of a rank to their destinations. Returns the streams that bypass the pipes."""
+        """Route a rank's stdout and stderr to the console and to log files.
+
+        Returns the streams (1 or 2) that the rank should write directly to the terminal.
+        """
         options = self._options
         prefix = output.line_prefix(options, rank, local_rank, os.environ)
         direct = []
@@ -173,13 +178,14 @@ class Ranks:
         return direct
 
     def stop(self, worker: str, number: int, *, graceful: bool, leaving: bool) -> None:
-        """Send a stop signal to a process and its process group, as torchrun does.
+        """Send a stop signal to a rank and its process group, as torchrun does.
 
         Args:
-            worker: The process.
-            number: The signal.
-            graceful: Whether all ranks are healthy. A script that uses ``State`` then saves before it gets the signal.
-            leaving: Whether this node leaves the job.
+            worker: The worker ID of the rank.
+            number: The signal number.
+            graceful: Whether all ranks are healthy. If so, a script that uses ``State`` saves before it gets the
+                signal.
+            leaving: Whether this node is leaving the job.
         """
         self._receive_all(worker)
         process = self._processes[worker]
@@ -192,7 +198,7 @@ class Ranks:
             self._send_deferred_signal(worker)
 
     def stop_waiting(self) -> None:
-        """Send all deferred signals. The ranks cannot save after one of them has failed."""
+        """Send the stop signals that were delayed to let the ranks save, which is impossible once a rank has failed."""
         for worker in self._processes:
             self._send_deferred_signal(worker)
 
@@ -203,7 +209,7 @@ class Ranks:
             return
         running = self._running[worker]
         try:
-            os.killpg(running.hand.pid, number)
+            os.killpg(running.handle.pid, number)
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
             running.signal(number)
         if process.ready_to_stop:
@@ -223,7 +229,7 @@ class Ranks:
         self._remove(worker)
 
     def exited(self, exited: Exited) -> Exited:
-        """Release what a process held, and return its exit with the error that it reported."""
+        """Close the sockets of a rank process that has exited, and add the error that it reported to ``exited``."""
         self._receive_all(exited.worker)
         process = self._remove(exited.worker)
         if exited.code == 0 and process.started_at is not None and not process.stop_requested:
@@ -249,14 +255,14 @@ class Ranks:
                     committed=0,
                     phase="user",
                     in_phase=time.monotonic() - process.started_at,
-                    rss=procfs.resident_bytes(self._running[worker].hand.pid),
+                    rss=procfs.resident_bytes(self._running[worker].handle.pid),
                     stall=stall,
                 )
             )
         return tuple(heartbeats)
 
     async def close(self) -> None:
-        """Stop serving snapshots, and wait until all output of the ranks has been written."""
+        """Stop serving state snapshots to other nodes, and wait until all output of the ranks has been written."""
         await asyncio.to_thread(self._snapshots.close)
         await asyncio.to_thread(self._writer.flush)
 
@@ -276,7 +282,7 @@ class Ranks:
             pass
 
     def _receive(self, worker: str) -> bool:
-        """Handle one message of a process. Returns whether there was one."""
+        """Handle one control message from a rank process. Returns False if no message was available."""
         process = self._processes[worker]
         try:
             message, descriptors = channel.receive(process.channel)

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class SnapshotStore:
-    """Anonymous shared memory files by name. The kernel frees them when the agent and the ranks have exited."""
+    """Keeps in-memory snapshots of the training state in the agent, so that they survive a restart of the ranks.
+
+    Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the ranks have exited.
+    """
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
@@ -28,7 +31,7 @@ class SnapshotStore:
         self._listener: Listener | None = None
 
     def listen(self) -> str:
-        """Serve the ranks of other nodes. Returns ``host:port``, or an empty string if the job has only one node."""
+        """Start serving state snapshots to other nodes. Returns ``host:port``, or "" if the job has only one node."""
         context = self._context
         if self._listener is None and context.max_nodes > 1:
             from reknit.worker.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
@@ -40,21 +43,21 @@ class SnapshotStore:
         return self._listener.address if self._listener is not None else ""
 
     def paths(self) -> dict[str, str]:
-        """Return the path at which a local rank can open each file."""
+        """Return the path at which a rank on this node can open each snapshot file, by file name."""
         with self._lock:
             return {name: f"/proc/{os.getpid()}/fd/{descriptor}" for name, descriptor in self._files.items()}
 
     def hold(self, name: str, descriptor: int) -> None:
-        """Take ownership of a file. It replaces an earlier one of the same name."""
+        """Take ownership of a snapshot's file descriptor, replacing any earlier snapshot file with the same name."""
         os.set_inheritable(descriptor, False)
         self._replace(name, descriptor)
 
     def release(self, name: str) -> None:
-        """Drop a file, if it exists."""
+        """Close the snapshot file with the given name, if it exists."""
         self._replace(name, None)
 
     def close(self) -> None:
-        """Stop serving."""
+        """Stop serving snapshots to other nodes."""
         self._server.close()
         if self._listener is not None:
             self._listener.close()

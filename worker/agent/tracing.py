@@ -1,7 +1,7 @@
 """Publishes the agent's events, and traces the starts and exits of its workers.
 
-The agent opens the story of a worker's coming: it outlives the worker. How a member ended is told in the trace of the
-world that went on without it; that world may come before the process is reaped, or after.
+The agent creates the trace of a worker's startup, because it outlives the worker. The exit of a member is recorded in
+the trace of the membership change that removed it. That change can arrive before or after the process is reaped.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from reknit.status.exit_status import in_words
 from .decision.state import Post
 
 Process = tuple[str, int]
-"""Worker and pid."""
+"""A worker ID and a PID."""
 
 
 @dataclass(frozen=True, slots=True)
 class _End:
-    began: int
+    start_ns: int
     ended: int
-    words: str
+    description: str
 
 
 class TracingPublisher:
-    """Posts events and keeps the traces of this node's workers."""
+    """Publishes the agent's events, and records spans for the starts and exits of this node's workers."""
 
     def __init__(self, node: str, run: str) -> None:
         self._node, self._run = node, run
         self._arrival = ""
-        """traceparent that the node's first workers come in, until one of them is a member."""
+        """The traceparent that the node's initial workers share, until one of them has joined."""
         self._settled = False
-        self._coming: dict[str, str] = {}
-        """Worker -> traceparent of its coming."""
-        self._inside: set[Process] = set()
-        self._without: dict[Process, str] = {}
-        """Members before -> traceparent of the world that went on without them."""
+        self._startup_traces: dict[str, str] = {}
+        """The traceparent of each worker's startup, by worker ID."""
+        self._members: set[Process] = set()
+        self._removal_traces: dict[Process, str] = {}
+        """For each former member, the traceparent of the membership change that removed it."""
         self._dying: dict[Process, int] = {}
         self._ends: dict[Process, _End] = {}
 
-    def comes(self, worker: str) -> str:
-        """A worker's process is asked for: return the traceparent of its coming."""
+    def startup_trace(self, worker: str) -> str:
+        """Return the W3C `traceparent` under which the startup of a new worker process is traced."""
         if self._settled:
-            trace = _begun("worker.started", {"worker": worker})
+            trace = _start_trace("worker.started", {"worker": worker})
         else:
-            trace = self._arrival = self._arrival or _begun("node.started", {"node": self._node})
-        self._coming[worker] = trace
+            trace = self._arrival = self._arrival or _start_trace("node.started", {"node": self._node})
+        self._startup_traces[worker] = trace
         return trace
 
-    def heard(self, event: Event, trace: str) -> None:
-        """An event of the log: who of ours is in the world, and which world went on without whom."""
+    def on_event(self, event: Event, trace: str) -> None:
+        """Track which local workers are members, and which membership change removed each former member."""
         if isinstance(event, WorldChanged) and event.run == self._run and event.status != "finished":
             inside = {(m.worker, m.pid) for m in event.members if m.node == self._node}
             self._settled = self._settled or (bool(inside) and event.status == "running")
@@ -61,13 +61,13 @@ class TracingPublisher:
             inside = set()
         else:
             return
-        for process in self._inside - inside:
-            self._without[process] = trace
-            self._tell(process)
-        self._inside = inside
+        for process in self._members - inside:
+            self._removal_traces[process] = trace
+            self._record_exit_span(process)
+        self._members = inside
 
     def post(self, bus: Bus, job: str, action: Post) -> None:
-        """Put an event into the outbox."""
+        """Queue an event for publishing, and record a trace span if the event reports an unexpected worker exit."""
         trace = ""
         match action.event:
             case WorkerDying(worker=worker, pid=pid):
@@ -77,28 +77,30 @@ class TracingPublisher:
         bus.post(job, action.event, id=action.id, trace=trace)
 
     def _ended(self, process: Process, event: WorkerExited) -> str:
-        """Note how it ended; return the traceparent of its coming if it never became a member."""
+        """Record a worker's exit for tracing. Returns the `traceparent` of its startup if it never joined the job."""
         now = time.time_ns()
-        coming = self._coming.pop(event.worker, "")
+        startup_trace = self._startup_traces.pop(event.worker, "")
         end = _End(self._dying.pop(process, now), now, in_words(event.code, out_of_memory=event.out_of_memory))
         if event.expected:
-            self._without.pop(process, None)
+            self._removal_traces.pop(process, None)
             return ""
         self._ends[process] = end
-        never = process not in self._inside and process not in self._without
+        never = process not in self._members and process not in self._removal_traces
         if never:
-            self._without[process] = coming
-        self._tell(process)
-        return coming if never else ""
+            self._removal_traces[process] = startup_trace
+        self._record_exit_span(process)
+        return startup_trace if never else ""
 
-    def _tell(self, process: Process) -> None:
-        if process in self._ends and process in self._without:
-            end, trace = self._ends.pop(process), self._without.pop(process)
-            about: dict[str, telemetry.Value] = {"worker": process[0], "pid": process[1]}
-            telemetry.add(trace, "agent.worker_exited", end.began, end.ended, error=end.words, attributes=about)
+    def _record_exit_span(self, process: Process) -> None:
+        if process in self._ends and process in self._removal_traces:
+            end, trace = self._ends.pop(process), self._removal_traces.pop(process)
+            attributes: dict[str, telemetry.Value] = {"worker": process[0], "pid": process[1]}
+            telemetry.add(
+                trace, "agent.worker_exited", end.start_ns, end.ended, error=end.description, attributes=attributes
+            )
 
 
-def _begun(name: str, about: dict[str, telemetry.Value]) -> str:
-    root = telemetry.Root(name, attributes=about)
+def _start_trace(name: str, attributes: dict[str, telemetry.Value]) -> str:
+    root = telemetry.Root(name, attributes=attributes)
     root.send()
     return root.trace

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from reknit.config.child_process_env import AgentContext, RunContext, WorkerContext, matching_fields, to_env
-from reknit.worker.process.liveness_lock import Lifeline
+from reknit.worker.process.liveness_lock import LivenessLock
 from reknit.worker.process.script_runner import WorkerSpec
 
 from . import procfs
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 
 
 def worker_spec(
-    mine: AgentContext,
+    agent_context: AgentContext,
     action: Fork,
     incarnation: int,
     *,
     threads: int,
-    line: Lifeline | None,
-    sources: str = "",  # where the script is kept as it was when the run began
-    trace: str = "",  # traceparent of its coming
-    memory: tuple[str, ...] = (),  # files for copies of the state
+    line: LivenessLock | None,
+    sources: str = "",  # Path of the snapshot of the script's source.
+    trace: str = "",  # The traceparent of the worker's startup.
+    memory: tuple[str, ...] = (),  # Paths of the shared memory files for state snapshots.
 ) -> WorkerSpec:
-    """Return the order for a worker."""
+    """Build the specification from which the forkserver starts a worker."""
     context = WorkerContext(
-        **matching_fields(RunContext, mine, without=("endpoint",)),
-        endpoint=mine.endpoint.acting_as("worker", mine.job, action.worker),
+        **matching_fields(RunContext, agent_context, without=("endpoint",)),
+        endpoint=agent_context.endpoint.acting_as("worker", agent_context.job, action.worker),
         worker=action.worker,
         incarnation=incarnation,
         attempt=action.attempt,
@@ -49,84 +49,87 @@ def worker_spec(
     return WorkerSpec(
         action.worker,
         to_env(context),
-        mine.script,
-        mine.args,
-        mine.module,
+        agent_context.script,
+        agent_context.args,
+        agent_context.module,
         threads,
         line,
-        behind=action.behind,
+        low_priority=action.low_priority,
     )
 
 
 # ------------------------------------------------------------------------------------------- Early detection of a death
-# Used like this: `watch = ExitWatcher(line, pid)`; once the worker is known to run, `watch.begin(tell)`; `tell` is
-# called from the thread, at most once, as soon as the kernel ends the process; `watch.end()` when it was reaped, in any
-# case.
+# Create an `ExitWatcher` for each process, and start it once the worker is known to be running. Its thread invokes the
+# callback at most once, as soon as the kernel starts to tear down the process. Always stop it after reaping the
+# process.
 
 
-_LOOK_UP = 10.0
-"""Seconds after which the thread looks whether it is still needed; it is woken long before that."""
+_WAIT_TIMEOUT = 10.0
+"""Timeout in seconds of each wait on the liveness lock. The worker's death ends the wait immediately."""
 
 
-class Lifelines:
-    """Makes the lifelines of a node's workers; where there can be none, `say` is told so once."""
+class LivenessLocks:
+    """Creates the locks through which the agent detects worker deaths early, and warns once if they are unsupported."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
         self._possible = True
 
-    def make(self) -> Lifeline | None:
-        """Return one for a worker that is about to be forked."""
+    def make(self) -> LivenessLock | None:
+        """Return a lock that the kernel releases when the new worker dies, or None if such locks are unsupported."""
         if self._possible:
             try:
-                return Lifeline.make()
+                return LivenessLock.make()
             except OSError as error:
                 self.missing(str(error))
         return None
 
     def missing(self, why: str) -> None:
-        """From now on deaths are noticed later."""
+        """Disable liveness locks, and warn that the deaths of workers will be detected later."""
         if self._possible:
             self._possible = False
-            self._say(f"deaths of workers are noticed when they are reaped, not before: {why}")
+            self._report(f"worker deaths will only be detected when the process is reaped: {why}")
 
 
 class ExitWatcher:
-    """The watch over one process; owns the agent's end of its lifeline."""
+    """Waits in a thread for the death of one worker process. Owns the agent's end of the worker's liveness lock."""
 
-    def __init__(self, line: Lifeline | None, pid: int) -> None:
+    def __init__(self, line: LivenessLock | None, pid: int) -> None:
         self._line, self._pid = line, pid
-        self._over = False
+        self._stopped = False
         self._thread: threading.Thread | None = None
 
-    def begin(self, tell: Callable[[], None]) -> bool:
-        """Watch from now on; again and again is once. False if the process holds no lifeline."""
-        if self._over or self._line is None:
+    def start(self, on_death: Callable[[], None]) -> bool:
+        """Start the thread that waits for the worker's death, if it is not already running.
+
+        Returns False if the worker does not hold the liveness lock that the thread would wait on.
+        """
+        if self._stopped or self._line is None:
             return False
         if self._thread is None and self._line.holder == self._pid:
             self._thread = threading.Thread(
-                target=self._watch, args=(self._line, tell), name=f"deathwatch-{self._pid}", daemon=True
+                target=self._watch, args=(self._line, on_death), name=f"deathwatch-{self._pid}", daemon=True
             )
             self._thread.start()
         return self._thread is not None
 
     def end(self) -> None:
-        """The process is gone: so is its lifeline, and the thread with it."""
-        self._over = True
+        """Stop watching a worker process that has been reaped, and close its liveness lock."""
+        self._stopped = True
         if self._thread is None and self._line is not None:
             self._line.close()
         self._line = None
 
-    def _watch(self, line: Lifeline, tell: Callable[[], None]) -> None:
+    def _watch(self, line: LivenessLock, on_death: Callable[[], None]) -> None:
         try:
-            while not line.broken(_LOOK_UP):
-                if self._over:
+            while not line.broken(_WAIT_TIMEOUT):
+                if self._stopped:
                     return
-            # an exec breaks the line too, and the process lives on; then nobody watches it any more
-            if not self._over and procfs.is_ending(self._pid):
-                tell()
+            # An exec also releases the lock. The process then keeps running without being watched.
+            if not self._stopped and procfs.is_ending(self._pid):
+                on_death()
         except OSError:
-            return  # its exit will be noticed in any case
+            return  # The exit is still detected when the process is reaped.
         finally:
             line.close()
 
@@ -138,29 +141,29 @@ _CONGESTION_PAUSE = 0.05
 
 
 class WorkerProcess:
-    """A worker process with its streams."""
+    """A running worker process, with its output streams and log file."""
 
     def __init__(
         self,
         worker: str,
-        hand: ProcessHandle,
-        watch: ExitWatcher,  # notices its death before it is reaped
+        handle: ProcessHandle,
+        watch: ExitWatcher,  # Detects the death of the process before it is reaped.
         log: Log,
         *,
         display: Console,
         seen: SeenTracebacks,
     ) -> None:
-        self.hand, self.watch, self.log = hand, watch, log
-        self.out = Output(hand.stdout.fileno(), worker, log, display, error=False, seen=seen)
-        self.err = Output(hand.stderr.fileno(), worker, log, display, error=True, seen=seen)
-        self.step = -1  # that it was heard to be at last, -1 before
-        self.oom_kills = 0, 0  # counters of the kernel when it was born: of our control group, of the machine
-        self.ended = False  # it was reaped
+        self.handle, self.watch, self.log = handle, watch, log
+        self.out = Output(handle.stdout.fileno(), worker, log, display, error=False, seen=seen)
+        self.err = Output(handle.stderr.fileno(), worker, log, display, error=True, seen=seen)
+        self.step = -1  # Latest step in the worker's heartbeats; -1 before the first one.
+        self.oom_kills = 0, 0  # OOM kill counters of the cgroup and of the machine at the time of the fork.
+        self.ended = False  # Whether the process has been reaped.
         self.is_congested: Callable[[], bool] = lambda: False  # While true, the output is left in the pipes.
         self._loop: AbstractEventLoop | None = None
 
-    def hook(self, loop: AbstractEventLoop, exited: Callable[[], object], say: Callable[[str], object]) -> None:
-        """Have its output read, and its end noticed, by a loop."""
+    def hook(self, loop: AbstractEventLoop, exited: Callable[[], object], report: Callable[[str], object]) -> None:
+        """Register the worker's output pipes and its exit callback with an event loop."""
         self._loop = loop
 
         def resume(stream: Output) -> None:
@@ -174,29 +177,29 @@ class WorkerProcess:
                 return
             stream.read()
             if trouble := self.log.trouble():
-                say(trouble)
+                report(trouble)
             if stream.ended:
                 loop.remove_reader(stream.fd)
 
         for stream in (self.out, self.err):
             loop.add_reader(stream.fd, read, stream)
-        loop.add_reader(self.hand.process.sentinel, exited)
+        loop.add_reader(self.handle.process.sentinel, exited)
 
     def unhook(self) -> None:
-        """It was reaped: all it wrote is in the pipes; a child may still hold their other ends, so there is no EOF."""
+        """Remove an exited worker from the event loop, and drain its output pipes without waiting for EOF."""
         self.ended = True
         self.watch.end()
         if self._loop is not None:
-            for fd in (self.hand.process.sentinel, self.out.fd, self.err.fd):
+            for fd in (self.handle.process.sentinel, self.out.fd, self.err.fd):
                 self._loop.remove_reader(fd)
         self.finish()
 
     def exited(self, worker: str, code: int, now: float, *, orphaned: bool) -> Exited:
-        """Tell how it ended; its last output was taken."""
+        """Return the reducer input that describes the worker's exit. Call this after its output has been drained."""
         killed = code == -signal.SIGKILL
         return Exited(
             worker=worker,
-            pid=self.hand.pid,
+            pid=self.handle.pid,
             code=code,
             now=now,
             out_of_memory=killed and procfs.oom_kills() > self.oom_kills[0],
@@ -208,26 +211,26 @@ class WorkerProcess:
         )
 
     def signal(self, number: int) -> None:
-        """Send it a signal."""
+        """Send a signal to the worker process, if it still exists."""
         with suppress(ProcessLookupError):
-            os.kill(self.hand.pid, number)
+            os.kill(self.handle.pid, number)
 
     def kill(self) -> None:
-        """Kill it and what it has started."""
+        """Send SIGKILL to the worker and its process group."""
         with suppress(ProcessLookupError):
-            # its group is its own: made by setsid before the script's first line
-            os.killpg(self.hand.pid, signal.SIGKILL)
+            # The worker calls setsid before the script starts, so it has its own process group.
+            os.killpg(self.handle.pid, signal.SIGKILL)
         self.signal(signal.SIGKILL)
 
     def finish(self) -> None:
-        """Take what is left in its pipes."""
+        """Read the remaining output from the worker's pipes."""
         for stream in (self.out, self.err):
             stream.finish()
 
     def close(self) -> None:
-        """Take what is left in its pipes and free all that is held of it."""
+        """Read the worker's remaining output, and close its pipes, log file and process handle."""
         self.finish()
-        self.hand.stdout.close()
-        self.hand.stderr.close()
+        self.handle.stdout.close()
+        self.handle.stderr.close()
         self.log.close()
-        self.hand.process.close()
+        self.handle.process.close()

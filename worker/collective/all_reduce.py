@@ -1,12 +1,12 @@
 """The all-reduce of one step over the ring's links, from the perspective of one worker.
 
 Places are counted from the owner of slot 0, and the owner of the last slot has place L. A chunk accumulates partial
-sums from place 0 to L. It is final at L, and travels on around the ring until the worker before L has it. Workers
+sums from place 0 to L. It is final at L, and is forwarded around the ring until the worker before L has it. Workers
 beyond L have no slots, and only forward final chunks. A link preserves order, so a frame out of order is an error.
 
 The control message follows the last chunk. It can therefore describe the computed slots, and no worker commits before
 it has seen that message. If L is 0, the only active worker needs nothing from the others and could outrun them. In that
-case the control message travels the whole ring, and its return proves that every worker has the result.
+case the control message circles the whole ring, and its return proves that every worker has the result.
 
 A worker can reduce the first chunks of its last slot while it still computes the rest (`Arrivals`). While it waits for
 its next chunk, it receives final chunks, and partial sums that it cannot add to yet.
@@ -39,7 +39,7 @@ from .step_agreement import Settled, SlotNote, StepRequests
 C = TypeVar("C", StepRequests, Settled)
 
 WINDOW = 8
-"""If this many chunks wait to be sent, place 0 prefers to receive final chunks instead of producing more."""
+"""If this many chunks are queued for sending, the first worker prefers receiving results to producing more chunks."""
 _TAIL = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control message."""
 _ALL = sys.maxsize
@@ -48,7 +48,7 @@ _ALL = sys.maxsize
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Route:
-    """This worker's position in the all-reduce of one step."""
+    """This worker's position along the ring in the all-reduce of one step."""
 
     place: int  # The distance from the owner of slot 0 along the ring.
     last: int  # The place of the owner of the last slot.
@@ -58,12 +58,15 @@ class Route:
 
     @property
     def passes_final(self) -> bool:
-        """Whether the next worker still needs the final chunks."""
+        """Whether this worker must forward fully reduced chunks, because the next worker still needs them."""
         return self.size > 1 and (self.place + 1) % self.size != self.last
 
 
 def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
-    """Compute a worker's position. `owners` are nonempty ranges in slot order, which is also their ring order."""
+    """Compute a worker's position in the all-reduce from the micro-batch ranges that the workers own.
+
+    The ranges in `owners` must be nonempty and in micro-batch order, which is also the ring order of their workers.
+    """
     start = ring.index(owners[0].worker)
     rotated = [*ring[start:], *ring[:start]]
     places = {worker: place for place, worker in enumerate(rotated)}
@@ -74,24 +77,27 @@ def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
 
 
 class Arrivals(Protocol):
-    """Provides this worker's slots chunk by chunk. An index beyond the last chunk stands for the complete slots."""
+    """Provides this worker's gradients to the all-reduce chunk by chunk, as the backward pass finishes them.
+
+    A chunk index beyond the last chunk requests the complete gradients.
+    """
 
     @property
     def partial(self) -> bool:
-        """Whether some chunks may be ready before the others."""
+        """Whether the backward pass may finish some gradient chunks before the whole micro-batch is done."""
 
     def ready(self, chunk: int) -> Sequence[Buffer] | None:
-        """Return the buffers of this worker's slots in order if this chunk is final in all of them, or else None.
+        """Return the gradient buffers of this worker's micro-batches, or None if this chunk is not ready yet.
 
         Raises:
             ReknitError: The membership has changed, or chunks that were returned earlier were wrong.
         """
 
     def wait(self, chunk: int) -> None:
-        """Block until the chunk is ready or `partial` has changed. Raises the same errors as `ready`."""
+        """Block until a gradient chunk is ready or `partial` changes. Raises the same errors as `ready`."""
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable when more chunks may be ready than at the last `ready`."""
+        """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -131,12 +137,12 @@ class Reduction:
     _settled: Settled | None = dataclasses.field(default=None, init=False)
 
     def __post_init__(self) -> None:
-        """Split the buffer into chunks."""
+        """Split the gradient buffer into the chunks that are sent around the ring."""
         self.chunks = self.shape.chunks()
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others, and reported.
     def run(self) -> tuple[Settled, int]:
-        """Perform the all-reduce, and return the step's agreement and the new rolling hash."""
+        """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
         if self.route.place == 0:
             self._own(0, blocking=True)
             announced = self._shape_announcement()
@@ -145,13 +151,13 @@ class Reduction:
         return self._exchange(xxhash.xxh3_64(self.chain.to_bytes(8, "little")), 0)
 
     def _shape_announcement(self) -> bytes:
-        """Return the encoded shape if place 0 has to announce it, or else empty bytes."""
+        """Return the encoded buffer layout if the first worker must send it to the others, or else empty bytes."""
         shape = self.shape if self.own_shape is None else self.own_shape()
         self.announce_shape |= self._reshape(shape)
         return shape.encode() if self.announce_shape else b""
 
     def _reshape(self, shape: Shape) -> bool:
-        """Switch to a shape, and return whether it differs from the current one."""
+        """Switch the all-reduce to a buffer layout, and return whether it differs from the current layout."""
         if shape.matches(self.shape):
             return False
         self.shape, self.chunks, self.result = shape, shape.chunks(), self.take(shape)
@@ -161,7 +167,7 @@ class Reduction:
         assert self.previous is not None
         payload = self.previous.receive_payload(header)
         if header.step != self.step or self.route.place == 0 or any(self._frames.values()) or self._reduced:
-            raise LinkBroken("previous", f"protocol: {header} in the middle of step {self.step}")
+            raise LinkBroken("previous", f"protocol error: unexpected {header} during step {self.step}")
         if self.route.place + 1 < self.route.size:
             self._send(Kind.SHAPE, 0, 0, payload)
         self._take_shape(payload)
@@ -174,16 +180,19 @@ class Reduction:
         self._reshape(shape)
 
     def _check_shape(self) -> None:
-        """Raise `SchemaMismatch` unless this worker's slots have the shape of the all-reduce."""
+        """Raise `SchemaMismatch` if this worker's gradient buffers have a different layout than the all-reduce."""
         own = self.shape if self.own_shape is None else self.own_shape()
         if not own.matches(self.shape):
             raise SchemaMismatch(self.step, own.schema, self.shape.schema)
         self._checked = True
 
     def assemble(self) -> Sequence[Buffer]:
-        """Wait until all workers have computed their slots, and return this worker's. Other transports call this.
+        """Wait until all workers have computed their micro-batches, and return this worker's gradient buffers.
 
-        Raises `SchemaMismatch` if the slots contain other tensors than those of place 0.
+        Transports other than TCP call this before they reduce the gradients.
+
+        Raises:
+            SchemaMismatch: If this worker's buffers contain different tensors than those of the first worker.
         """
         self._complete_slots = self.own()
         announced = self._shape_announcement() if self.route.place == 0 else b""
@@ -198,7 +207,7 @@ class Reduction:
     def conclude(
         self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes, maybe_nonfinite: bool
     ) -> tuple[Settled, int]:
-        """Exchange only the control message, after another transport has filled in the result.
+        """Exchange only the step's control message, after another transport has reduced the gradients.
 
         `sent` and `received` are checksums of the partial sums that have left and reached this worker.
         """
@@ -208,7 +217,7 @@ class Reduction:
         return self._exchange(digest, len(self.chunks))
 
     def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[Settled, int]:
-        """Reduce and receive chunks, starting with chunk `first`, until the control message is final."""
+        """Reduce and receive gradient chunks from index `first` on, and then exchange the control message."""
         self._reduced = first
         # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here are rejected.
         self._frames = {Kind.REDUCE: first} if self.route.place > 0 else {}
@@ -230,7 +239,7 @@ class Reduction:
         return (self._reduced if adds_last else self._frames[Kind.FINAL]) > end
 
     def _next_own(self, end: int) -> Sequence[Buffer] | None:
-        """Return this worker's slots for the next chunk to reduce, or None to receive a frame first."""
+        """Return this worker's gradient buffers for the next chunk, or None if a frame must be received first."""
         route, frames = self.route, self._frames
         summed = frames.get(Kind.REDUCE, end + 1)
         while self._reduced < summed:
@@ -243,7 +252,7 @@ class Reduction:
         return None
 
     def _own(self, chunk: int, *, blocking: bool) -> Sequence[Buffer] | None:
-        """Return this worker's slots once this chunk is ready. Unless `blocking`, a partial slot may yield None."""
+        """Return this worker's gradient buffers once a chunk is ready. Without `blocking`, this may return None."""
         arrivals = self.arrivals
         if arrivals is None and self._complete_slots is None:
             self._complete_slots = self.own()
@@ -259,19 +268,19 @@ class Reduction:
         return self._complete_slots
 
     def _congested(self) -> bool:
-        """Return whether the next worker is behind, and a frame is waiting to be received."""
+        """Return whether the send queue to the next worker is full while an incoming frame is waiting."""
         assert self.previous is not None
         assert self.following is not None
         return self.following.issued - self.following.done >= WINDOW and bool(_readable(0, self.previous))
 
     def _link_is_readable(self) -> bool:
-        """Wait for a frame or for more of this worker's chunks, and return whether a frame has arrived."""
+        """Wait for an incoming frame or a new local gradient chunk, and return whether a frame has arrived."""
         assert self.previous is not None
         assert self.arrivals is not None
         return self.previous.fileno() in _readable(None, self.previous, self.arrivals)
 
     def _receive_frame(self, digest: xxhash.xxh3_64) -> None:
-        """Receive the next frame. A partial sum is reduced without a copy if this worker's chunk is ready."""
+        """Receive and process the next all-reduce frame from the previous worker in the ring."""
         assert self.previous is not None
         header = self.previous.receive_header()
         if header.kind is Kind.SHAPE:
@@ -295,7 +304,7 @@ class Reduction:
                 self._add(self.previous, own, digest)
 
     def _add(self, link: Link | None, own: Sequence[Buffer], digest: xxhash.xxh3_64) -> None:
-        """Add this worker's slots to the next chunk and forward it. With `link`, read the partial sum from there."""
+        """Add this worker's gradients to the next chunk's partial sum (read from `link`, if given) and send it."""
         number, route = self._reduced, self.route
         if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
             self._check_shape()
@@ -321,7 +330,7 @@ class Reduction:
         self._reduced += 1
 
     def _conclude(self, after: int) -> None:
-        """Add this worker's requests to the control message. The owner of the last slot settles them."""
+        """Add this worker's requests to the control message, which the last active worker turns into a decision."""
         route, number = self.route, len(self.chunks)
         requests = self.requests()
         if self.maybe_nonfinite:
@@ -332,7 +341,7 @@ class Reduction:
             incoming = _decode_control(self._incoming_requests, StepRequests)
             _compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
             if incoming.sent != self._received.intdigest():
-                reason = f"diverged: partial sums of step {self.step} arrived other than they were sent"
+                reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
                 raise LinkBroken("previous", reason, diverged=True)
             requests = step_agreement.merge(incoming, requests)
         if route.place != route.last:
@@ -355,8 +364,8 @@ class Reduction:
         if settled.after != after:
             raise LinkBroken(
                 "previous",
-                f"diverged: the result of step {self.step} arrived here with chain {after:016x}, "
-                f"the last active has {settled.after:016x}",
+                f"diverged: the result of step {self.step} has rolling hash {after:016x} on this worker, but "
+                f"{settled.after:016x} on the last active worker",
                 diverged=True,
             )
         if self.route.passes_final or self.route.last == 0:
@@ -376,7 +385,7 @@ class Reduction:
         return view
 
     def _reserved(self, otherwise: Buffer) -> Buffer:
-        """Return shared memory that the next worker reads, if available. `_forward` must be called next."""
+        """Reserve shared memory for the next outgoing chunk, or return `otherwise`. Call `_forward` next."""
         place = self.following.reserve(otherwise.nbytes) if self.following is not None else None
         self._in_shared_memory = place is not None
         return otherwise if place is None else place
@@ -412,7 +421,8 @@ class Reduction:
         ):
             raise LinkBroken(
                 "previous",
-                f"protocol: {header} while step {self.step}, piece {want}, coverage {covered}, {size} bytes were due",
+                f"protocol error: received {header}, expected step {self.step}, chunk {want}, coverage {covered}, "
+                f"{size} bytes",
             )
 
 
@@ -431,18 +441,20 @@ def _decode_control(payload: bytes, kind: type[C]) -> C:
     except WireError as error:
         raise LinkBroken("previous", str(error)) from error
     if not isinstance(value, kind):
-        raise LinkBroken("previous", f"control piece holds {type(value).__name__}, not {kind.__name__}")
+        raise LinkBroken("previous", f"the control message contains {type(value).__name__}, expected {kind.__name__}")
     return value
 
 
 def _compare_digests(other: StepRequests | Settled, step: int, *, chain: int, weights: int, state: int = 0) -> None:
-    """Break the ring if the received digests differ from this worker's. A digest of 0 is not compared."""
+    """Raise `LinkBroken` if a peer's state digests differ from this worker's. A digest of 0 is not compared."""
     if other.chain != chain:
-        why = f"before step {step} the chain is {other.chain:016x} there and {chain:016x} here"
+        why = f"the rolling hash before step {step} is {other.chain:016x} on the peer, but {chain:016x} on this worker"
     elif other.weights and weights and other.weights != weights:
-        why = f"step {step} was computed with weights {other.weights:016x} there, {weights:016x} here"
+        why = (
+            f"the weight digest for step {step} is {other.weights:016x} on the peer, but {weights:016x} on this worker"
+        )
     elif other.state and state and other.state != state:
-        why = f"in step {step} the optimizer's state is {other.state:016x} there, {state:016x} here"
+        why = f"the optimizer digest for step {step} is {other.state:016x} on the peer, but {state:016x} on this worker"
     else:
         return
     raise LinkBroken("previous", f"diverged: {why}", diverged=True)
@@ -455,7 +467,7 @@ def _with_nonfinite_slots(
     chunks: Sequence[Chunk],
     samples: Callable[[int], tuple[int, ...]],
 ) -> StepRequests:
-    """Add the sample IDs of each slot with a nonfinite gradient to the notes. `first` is the first slot's index."""
+    """Return `requests` with the sample IDs of each micro-batch whose gradient contains NaN or Inf."""
     notes = {note.slot: note for note in requests.notes}
     for slot, buffer in enumerate(slots, first):
         if not flat_layout.is_finite(buffer, chunks):

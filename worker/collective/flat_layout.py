@@ -28,7 +28,7 @@ HUGE_PAGE_THRESHOLD = 1 << 22
 
 
 class Section(msgspec.Struct, frozen=True):
-    """The byte range ``[start, end)`` of the flat buffer. ``raw`` sections are copied from slot 0, not added."""
+    """A byte range of the flat gradient buffer with one dtype. A ``raw`` section is copied, not summed."""
 
     dtype: Literal["f4", "f8", "raw"]
     start: int
@@ -40,7 +40,7 @@ class Section(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Chunk:
-    """The byte range ``[start, end)`` within one section. Its first `gradients` bytes contain gradients."""
+    """A byte range within one dtype section of the flat gradient buffer, which is sent as one message."""
 
     dtype: Literal["f4", "f8", "raw"]
     start: int
@@ -49,55 +49,57 @@ class Chunk:
 
     @property
     def nbytes(self) -> int:
-        """The length in bytes."""
+        """The length of the chunk in bytes."""
         return self.end - self.start
 
 
 @dataclasses.dataclass(frozen=True)
 class Shape:
-    """The layout of a flat buffer. It is the same on all workers in a step, but it can change between steps."""
+    """The layout of a flat gradient buffer. It is the same on all workers, but can change between steps."""
 
     sections: tuple[Section, ...]  # They are contiguous from offset 0.
     schema: bytes = b""  # The output of `pack_schema`.
 
     @property
     def nbytes(self) -> int:
-        """The size of a buffer in bytes."""
+        """The size in bytes of a flat gradient buffer with this layout."""
         return self.sections[-1].end if self.sections else 0
 
     def chunks(self, size: int = 0) -> tuple[Chunk, ...]:
-        """Split each section into chunks of at most `size` bytes, a multiple of 8. By default a size is chosen."""
+        """Split the buffer into chunks of at most `size` bytes (a multiple of 8, chosen automatically if 0)."""
         return _split(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
 
     def matches(self, other: Shape) -> bool:
-        """Return whether both shapes place the same tensors at the same offsets."""
+        """Return whether two buffer layouts place the same tensors at the same offsets."""
         return self is other or (self.sections == other.sections and self.schema == other.schema)
 
     def encode(self) -> bytes:
-        """Serialize the shape."""
+        """Serialize this buffer layout for transmission to other workers."""
         return msgpack_codec.pack([[[s.dtype, s.start, s.end, s.gradients] for s in self.sections], self.schema])
 
     @staticmethod
     def decode(data: bytes) -> Shape:
-        """Deserialize a shape. Raises `WireError` if the data is invalid."""
+        """Deserialize a gradient buffer layout. Raises `WireError` if the data is invalid."""
         try:
             sections, schema = msgpack_codec.unpack(data)
             shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), int(g)) for d, a, b, g in sections), b"" + schema)
         except MALFORMED as error:
-            raise WireError(f"the shape of a flat buffer does not fit: {error}") from error
+            raise WireError(f"invalid gradient buffer layout: {error}") from error
         ends = [0, *(s.end for s in shape.sections)]
         if any(s.start != end or s.end < s.start for s, end in zip(shape.sections, ends, strict=False)):
-            raise WireError("the shape of a flat buffer has gaps")
+            raise WireError("the gradient buffer layout has gaps")
         return shape
 
     def empty(self) -> Buffer:
-        """Allocate an uninitialized buffer. Raises `MemoryError` if that fails."""
+        """Allocate an uninitialized gradient buffer with this layout. Raises `MemoryError` on failure."""
         if self.nbytes < HUGE_PAGE_THRESHOLD:
             return np.empty(self.nbytes, dtype=np.uint8)
         try:
             return np.frombuffer(anonymous(self.nbytes), np.uint8)[: self.nbytes]
         except OSError as error:
-            raise MemoryError(f"no room for a buffer of {self.nbytes} bytes: {error.strerror}") from error
+            raise MemoryError(
+                f"failed to allocate a gradient buffer of {self.nbytes} bytes: {error.strerror}"
+            ) from error
 
 
 @functools.lru_cache(maxsize=4)
@@ -110,7 +112,7 @@ def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
 
 
 def add_in_order(start: Buffer, slots: Sequence[Buffer], chunk: Chunk, out: Buffer) -> None:
-    """Add one chunk of each slot, in order, to the partial sum `start`. `out` may be `start`."""
+    """Add a chunk of each micro-batch's gradient, in order, to the partial sum `start`, and write it to `out`."""
     if chunk.dtype == "raw" or not slots:
         if out is not start:
             out[:] = start
@@ -122,9 +124,9 @@ def add_in_order(start: Buffer, slots: Sequence[Buffer], chunk: Chunk, out: Buff
 
 
 def may_be_nonfinite(values: Buffer, chunk: Chunk) -> bool:
-    """Return False if all gradients in a chunk are certainly finite. This is cheap while the chunk is in the cache.
+    """Return whether the gradients in a chunk may contain NaN or Inf, using a fast approximate check.
 
-    A sum of squares is finite only if every value is finite. It can also overflow, so True is not conclusive.
+    The check tests their sum of squares, which can also overflow. False is therefore conclusive, but True is not.
     """
     if not chunk.gradients:
         return False
@@ -133,7 +135,7 @@ def may_be_nonfinite(values: Buffer, chunk: Chunk) -> bool:
 
 
 def is_finite(slot: Buffer, chunks: Sequence[Chunk]) -> bool:
-    """Return whether all gradients of a slot are finite."""
+    """Return whether the flat buffer of a micro-batch contains no NaN or Inf gradients."""
     return not any(
         chunk.gradients
         and may_be_nonfinite(slot[chunk.start : chunk.end], chunk)
@@ -147,7 +149,7 @@ GRADIENT = "gradient"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One entry of a buffer's schema."""
+    """The name, dtype, shape and role of one tensor in a flat gradient buffer."""
 
     name: str
     dtype: str  # The name of the torch dtype, without "torch.".
@@ -156,26 +158,26 @@ class TensorSpec:
 
     @property
     def description(self) -> str:
-        """The data type and the shape, for error messages."""
+        """The tensor's dtype and shape as text, for error messages."""
         return f"{self.dtype} {self.shape}"
 
 
 def pack_schema(items: Sequence[TensorSpec]) -> bytes:
-    """Serialize a schema, whose entries are in the order of the layout."""
+    """Serialize the descriptions of the tensors in a flat gradient buffer, given in layout order."""
     return zlib.compress(msgpack_codec.pack([[i.name, i.dtype, list(i.shape), i.role] for i in items]), 1)
 
 
 def unpack_schema(data: bytes) -> tuple[TensorSpec, ...]:
-    """Deserialize a schema. Raises `WireError` if the data is invalid."""
+    """Deserialize the tensor descriptions of a gradient buffer. Raises `WireError` if the data is invalid."""
     try:
         plain = msgpack_codec.unpack(msgpack_codec.inflate(data)) if data else []
         return tuple(TensorSpec(str(n), str(d), tuple(map(int, s)), str(h)) for n, d, s, h in plain)
     except MALFORMED as error:
-        raise WireError(f"the contents of a flat buffer do not fit: {error}") from error
+        raise WireError(f"invalid gradient buffer schema: {error}") from error
 
 
 def schema_difference(here: bytes, there: bytes) -> str:
-    """Describe the first difference between two serialized schemas. Returns "" if they are equal."""
+    """Describe the first difference between the tensors in two gradient buffers, or return "" if there is none."""
     ours, theirs = ({item.name: item for item in unpack_schema(data)} for data in (here, there))
     for name in sorted({*ours, *theirs}):
         mine, other = ours.get(name), theirs.get(name)
@@ -183,27 +185,29 @@ def schema_difference(here: bytes, there: bytes) -> str:
             continue
         if mine is None or other is None:
             item, route = (
-                (other, "by the others and not here") if mine is None else (mine, "here and not by the others")
+                (other, "by the other workers but not by this one")
+                if mine is None
+                else (mine, "by this worker but not by the other workers")
             )
             assert item is not None
             doing = "is trained" if item.role == GRADIENT else "is kept as a buffer"
             return f"{name} {doing} {route}"
-        return f"{name} is {mine.description} here and {other.description} there"
-    return "" if here == there else "their order differs"
+        return f"{name} is {mine.description} on this worker, but {other.description} on the peer"
+    return "" if here == there else "the order of the tensors differs"
 
 
 class SchemaMismatch(ReknitError):
-    """This worker's slots contain other tensors than the slots that they must be added to."""
+    """Raised when this worker's gradient buffer contains different tensors than those of the other workers."""
 
     def __init__(self, step: int, own: bytes, other: bytes) -> None:
         super().__init__(
-            f"workers train different things in step {step}: {schema_difference(own, other)}",
-            hint="what is trained must depend on nothing but the step, or on tracked state",
+            f"the workers train different parameters in step {step}: {schema_difference(own, other)}",
+            hint="the set of trained parameters may depend only on the step number and on tracked state",
         )
 
 
 def rolling_hash(chain: int, buffer: Buffer) -> int:
-    """Return the hash of all results up to `buffer`, given the hash `chain` of all earlier results."""
+    """Extend `chain`, the hash of all earlier all-reduce results, with the result in `buffer`."""
     digest = xxhash.xxh3_64(chain.to_bytes(8, "little"))
     digest.update(buffer.data)
     return digest.intdigest()

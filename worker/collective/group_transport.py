@@ -1,7 +1,7 @@
 """A transport that reduces over a torch process group, such as NCCL, so that gradients move directly between GPUs.
 
 In each step, the members first confirm over the ring's links that their slots are computed. `OrderedReduce` then
-reduces the chunks over the process group. Finally the control message travels over the links, as with TCP.
+reduces the chunks over the process group. Finally the control message is sent over the links, as with TCP.
 
 The ring thread never blocks inside the process group. A helper thread does, while the ring thread watches the links. If
 a link breaks, the group and the helper thread are abandoned, and the next ring creates its own. The groups are not
@@ -31,7 +31,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # It is publi
 from reknit.runtime import _torch_compat
 from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.connect_neighbors import WorldMoved
 from reknit.worker.links.link import Link, LinkBroken
 
 from .all_reduce import Reduction, Route
@@ -53,13 +53,13 @@ _SETTINGS = {
 
 
 class RendezvousStore(Store):
-    """The store in which the members of a backend find each other, implemented as one all-gather.
+    """A ``torch.distributed`` store that exchanges rendezvous data through one all-gather over the ring.
 
-    Each member publishes the first value that it sets, or nothing if it reads first. With NCCL, rank 0 sets an ID and
-    the other ranks read it. Only members that are connected in the same ring can therefore form a group.
+    Each worker contributes the first value that it sets, or nothing if it reads first. With NCCL, rank 0 sets an ID and
+    the other ranks read it. Only workers that are connected in the same ring can therefore form a group.
 
     Args:
-        exchange: All-gathers one item for each member. It may block.
+        exchange: All-gathers one item from each worker. It may block.
     """
 
     def __init__(self, exchange: Callable[[Any], Sequence[Any]]) -> None:
@@ -74,28 +74,28 @@ class RendezvousStore(Store):
         return self._values
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Publish a value. Only the first value reaches the other members."""
+        """Share a key and its value with the other workers. Only the first value that is set is shared."""
         self._rendezvous((key, value.encode() if isinstance(value, str) else bytes(value)))
 
     def get(self, key: str) -> bytes:
-        """Return the value that some member has published."""
+        """Return the value that a worker in the process group has set for `key`."""
         return self._rendezvous()[key]
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002 - `Store` requires it.
-        """Wait for keys. The links' own timeouts apply instead of `timeout`."""
+        """Wait until the keys are set. `timeout` is ignored, because the ring's connections have their own."""
         for key in keys:
             self.get(key)
 
 
 class Group:
-    """One member's handle on a process group."""
+    """One worker's handle on a process group, for exchanging tensors with its two ring neighbors."""
 
     def __init__(self, backend: Any, rank: int, size: int) -> None:
         self._backend = backend
         self._previous, self._next = (rank - 1) % size, (rank + 1) % size
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> Callable[[], None]:
-        """Start to send to the next member and to receive from the previous one.
+        """Start sending tensors to the next worker in the ring and receiving tensors from the previous one.
 
         The returned function makes the device's current stream wait for the transfers. On a CPU it blocks the caller.
         """
@@ -103,7 +103,7 @@ class Group:
 
 
 def abort_backend(backend: Any) -> threading.Thread:
-    """Abort a backend and release its resources on a new thread, because that can take a long time."""
+    """Abort a process group backend on a new thread, because releasing its resources can take a long time."""
     thread = threading.Thread(target=backend.abort, name="group-abort", daemon=True)
     thread.start()
     return thread
@@ -136,15 +136,15 @@ _DTYPES = {"f4": torch.float32, "f8": torch.float64, "raw": torch.uint8}
 
 
 class PeerExchange(Protocol):
-    """Transfers chunks between neighbors. `Group` implements this."""
+    """The interface for exchanging gradient chunks with the two ring neighbors. `Group` implements it."""
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> Callable[[], None]:
-        """Start to send to the next member and to receive from the previous one. Returns a function that waits."""
+        """Start sending to the next worker and receiving from the previous one. Return a function that waits."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ReduceSummary:
-    """What a worker has observed during an all-reduce, apart from the result."""
+    """The checksums and the NaN/Inf check that a worker computes during a process group all-reduce."""
 
     sent: bytes  # The checksums of the partial sums that this worker has sent.
     received: bytes  # The checksums of those that it has received. They must equal the previous worker's `sent`.
@@ -152,18 +152,18 @@ class ReduceSummary:
 
 
 def outgoing_chunks(tick: int, place: int, route: Route, count: int) -> list[int]:
-    """Return the chunks that a place sends in a tick. A partial sum precedes a final chunk."""
+    """Return the chunks that the worker at ring position `place` sends in iteration `tick` of the all-reduce."""
     ends = route.last + route.size - 1
     return [tick - at for at in (place, place + route.size) if 0 <= at < ends and 0 <= tick - at < count]
 
 
 class OrderedReduce:
-    """One member's part in an all-reduce that performs the same additions in the same order as `Reduction`.
+    """An all-reduce over a process group that adds gradients in the same order as the TCP `Reduction`.
 
-    A chunk passes through ``last + size`` positions. It starts at position 0, is final at position ``last``, and then
-    travels on until every member has it. Position p is at place ``p % size``, and chunk n leaves it in tick ``n + p``.
-    In each tick a member thus sends and receives at most one partial sum and one final chunk, and no headers are
-    needed.
+    The algorithm is pipelined in iterations called ticks. A chunk passes through ``last + size`` positions: it starts
+    at position 0, is fully reduced at position ``last``, and is then forwarded to every worker. Position p belongs to
+    the worker at ``p % size`` in the ring, and chunk n leaves it in tick ``n + p``. In each tick, a worker thus sends
+    and receives at most one partial sum and one fully reduced chunk, so no headers are needed.
     """
 
     def __init__(
@@ -186,7 +186,7 @@ class OrderedReduce:
         self._finite = torch.ones((), dtype=torch.bool, device=device)
 
     def run(self, group: PeerExchange | None) -> ReduceSummary:
-        """Run all ticks, and block until the result is complete. `group` is None if this is the only member."""
+        """Run the all-reduce, and block until the result is complete. `group` is None for a single worker."""
         route, count = self._route, len(self._chunks)
         mine = self._upload(-route.place)
         for tick in range(count + route.last + route.size - 1):
@@ -207,7 +207,7 @@ class OrderedReduce:
         return ReduceSummary(_bytes(self._sent), _bytes(self._received), bool(self._finite))
 
     def _upload(self, number: int) -> list[torch.Tensor]:
-        """Start to copy one chunk of this worker's slots to the device."""
+        """Start copying one chunk of this worker's micro-batch gradients to the device."""
         if self._route.place > self._route.last or not 0 <= number < len(self._chunks):
             return []
         chunk = self._chunks[number]
@@ -215,7 +215,7 @@ class OrderedReduce:
         return [part.to(self._device, non_blocking=True) for part in parts]
 
     def _add(self, number: int, slots: Sequence[torch.Tensor]) -> None:
-        """Add this worker's slots, in order, to the partial sum of the earlier slots."""
+        """Add this worker's micro-batch gradients, in order, to the partial sum of one chunk."""
         route, chunk, total = self._route, self._chunks[number], self._view(number)
         values = total.view(_DTYPES[chunk.dtype])
         if route.place == 0:
@@ -235,13 +235,13 @@ class OrderedReduce:
         return self._total[self._chunks[number].start : self._chunks[number].end]
 
     def _download(self, number: int) -> None:
-        """Start to copy a final chunk into the result."""
+        """Start copying a fully reduced chunk from the device to the result buffer in host memory."""
         chunk = self._chunks[number]
         self._result[chunk.start : chunk.end].copy_(self._view(number), non_blocking=True)
 
 
 def _nothing() -> None:
-    """Do nothing, because no transfer was started."""
+    """Do nothing. This is the wait function for an iteration in which no transfer was started."""
 
 
 def _checksum(chunk: torch.Tensor) -> torch.Tensor:
@@ -257,21 +257,21 @@ T = TypeVar("T")
 _POLL_INTERVAL = 0.05
 """Seconds between checks for a membership change."""
 REDUCE_TIMEOUT = 30.0
-"""Seconds after which an all-reduce has failed. This includes no computation, because all slots are ready."""
+"""Seconds after which an all-reduce over the process group times out. This does not include computing gradients."""
 DIAGNOSIS_TIMEOUT = 1.0
-"""Seconds to wait after a failure for its cause to appear as a closed link or a membership change."""
+"""Seconds to wait after a process group failure for its cause, a closed connection or a membership change."""
 MAX_FAILURES = 3
-"""The number of consecutive failures without such a cause after which the run fails."""
+"""The number of consecutive process group failures without a known cause after which the run fails."""
 _CLOSE_TIMEOUT = 2.0
 """Seconds to wait at the end of a session for aborted groups to release their resources."""
 
 
 class ProcessGroupUnusable(ReknitError):
-    """The members can reach each other over the ring's links, but not over the process group."""
+    """Raised when the process group fails repeatedly although the workers can reach each other over TCP."""
 
 
 class GroupTransport:
-    """Reduces over a process group, which it creates again for each ring.
+    """Runs the all-reduce over a torch process group, which is recreated whenever the ring is rebuilt.
 
     Args:
         device: The device that adds the gradients.
@@ -291,7 +291,7 @@ class GroupTransport:
         self._failures = 0
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
-        """Reduce one step, and return its agreement and the new rolling hash."""
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         try:
             own = work.assemble()
             if work.previous is not self._previous or (work.previous is not None and self._backend is None):
@@ -329,7 +329,7 @@ class GroupTransport:
     # ------------------------------------------------------------------------------------------------ Process groups
 
     def _create_group(self, route: Route, previous: Link | None, following: Link | None) -> None:
-        """Create the process group for these links."""
+        """Create a process group for the workers of the current ring, replacing any previous group."""
         self._destroy_group()
         if self._device.type == "cuda":
             self._stream = torch.cuda.Stream(self._device)
@@ -351,11 +351,12 @@ class GroupTransport:
         self._backend = self._watch = self._previous = self._stream = None
 
     def _diagnose(self, failed: Exception) -> NoReturn:
-        """Wait for the cause of a failure of the group. The failed member is not necessarily a neighbor.
+        """Determine why a process group operation failed, and raise the corresponding error.
 
         Raises:
-            LinkBroken: A link was closed, or no cause has appeared and the ring should reconnect.
-            ProcessGroupUnusable: No cause has appeared several times in a row.
+            LinkBroken: If a ring connection was closed, or if no cause was found and the ring should reconnect.
+            WorldMoved: If the membership has changed.
+            ProcessGroupUnusable: If no cause was found several times in a row.
         """
         try:
             if self._watch is not None:
@@ -366,13 +367,14 @@ class GroupTransport:
         self._failures += 1
         if self._failures >= MAX_FAILURES:
             raise ProcessGroupUnusable(
-                f"the process group failed {self._failures} times in a row while all links held: {why}",
-                hint="is a firewall between the nodes? The library uses ports of its own, --transport tcp does not",
+                f"the process group failed {self._failures} times in a row although the ring is connected: {why}",
+                hint="check for a firewall between the nodes; torch.distributed opens additional ports, which "
+                "--transport tcp does not need",
             ) from failed
         raise LinkBroken("previous", f"process group: {why}") from failed
 
     def close(self) -> None:
-        """Abort the group, and wait briefly until all groups have released their resources."""
+        """Abort the process group, and wait briefly until all aborted groups have released their resources."""
         self._destroy_group()
         deadline = time.monotonic() + _CLOSE_TIMEOUT
         for thread in self._aborting:
@@ -380,7 +382,7 @@ class GroupTransport:
 
 
 class LinkWatch:
-    """Waits for a process group while watching the ring's links.
+    """Waits for a process group operation while watching the ring's connections for failures.
 
     A process group reports neither the death of a neighbor nor a membership change, but both close a link.
     """
@@ -400,7 +402,7 @@ class LinkWatch:
                 self._sides[link.fileno()] = link.side
 
     def wake(self) -> None:
-        """Wake the waiting thread. Any thread may call this, even after `close`."""
+        """Wake the thread that is blocked in `wait_until`. Any thread may call this, even after `close`."""
         with self._lock:
             if not self._closed:
                 with contextlib.suppress(BlockingIOError):
@@ -426,18 +428,18 @@ class LinkWatch:
         threading.Thread(target=run, name="beside-links", daemon=True).start()
         try:
             if not self.wait_until(done.done, seconds):
-                raise TimeoutError(f"nothing within {seconds:g} s")
+                raise TimeoutError(f"timed out after {seconds:g} s")
         except BaseException:
             done.add_done_callback(lambda done: None if done.exception() else on_late_result(done.result()))
             raise
         return done.result()
 
     def wait_until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Wait for a condition, which is checked after each `wake`. Returns False after `seconds`."""
+        """Wait until `condition` is true, or return False after `seconds`. Raises an error if the ring breaks."""
         deadline = None if seconds is None else time.monotonic() + seconds
         while not condition():
             if self._interrupted():
-                raise WorldMoved("a newer world arrived while the process group was at work")
+                raise WorldMoved("the membership changed during a process group operation")
             left = _POLL_INTERVAL if deadline is None else min(_POLL_INTERVAL, deadline - time.monotonic())
             if left <= 0:
                 return False
@@ -446,11 +448,11 @@ class LinkWatch:
                     with contextlib.suppress(BlockingIOError):
                         os.eventfd_read(self._eventfd)
                 else:
-                    raise LinkBroken(self._sides[descriptor], "closed by the peer or aborted")
+                    raise LinkBroken(self._sides[descriptor], "the connection was closed by the peer or aborted")
         return True
 
     def close(self) -> None:
-        """Close the file descriptor."""
+        """Close the eventfd that wakes the waiting thread."""
         with self._lock:
             if not self._closed:
                 self._closed = True
@@ -465,8 +467,8 @@ def create_nccl(device: torch.device, interrupted: Callable[[], bool]) -> GroupT
 def check_nccl() -> None:
     """Raise `UsageError` unless this machine can use NCCL."""
     if not torch.cuda.is_available():
-        why = "this torch is built without CUDA" if torch.version.cuda is None else "torch finds no usable GPU"
-        raise UsageError(f"transport nccl needs CUDA, and {why}", hint="use --transport tcp")
+        why = "this build of torch has no CUDA support" if torch.version.cuda is None else "torch finds no usable GPU"
+        raise UsageError(f"transport nccl needs CUDA, but {why}", hint="use --transport tcp")
     if not (dist.is_available() and dist.is_nccl_available()):
         raise UsageError("transport nccl: this build of torch has no NCCL", hint="use --transport tcp")
 
@@ -476,7 +478,8 @@ def single_gpu(parameters: Sequence[torch.Tensor]) -> torch.device:
     devices = sorted({str(parameter.device) for parameter in parameters})
     if len(devices) != 1 or not devices[0].startswith("cuda"):
         raise UnsupportedInRingMode(
-            f"transport nccl needs all parameters on one GPU, here they are on {', '.join(devices) or 'none'}",
-            hint="move the model to one GPU before ring.steps, or use --transport tcp: it takes any mixture of devices",
+            f"transport nccl needs all parameters on one GPU, but they are on {', '.join(devices) or 'none'}",
+            hint="move the model to one GPU before ring.steps, or use --transport tcp, which supports any combination "
+            "of devices",
         )
     return torch.device(devices[0])

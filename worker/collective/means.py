@@ -16,7 +16,7 @@ def ordered_means(batches: Iterable[Sums]) -> dict[str, float]:
 
 
 def add(batches: Iterable[Sums]) -> dict[str, tuple[float, float]]:
-    """Return the totals of all metrics, sorted by name. A metric may be missing from some micro-batches."""
+    """Return the total sum and weight of each metric over the micro-batches that logged it, sorted by name."""
     # The builtin `sum` compensates for rounding since Python 3.12, so its result depends on the version.
     sums: dict[str, tuple[float, float]] = {}
     for batch in batches:
@@ -27,5 +27,5 @@ def add(batches: Iterable[Sums]) -> dict[str, tuple[float, float]]:
 
 
 def means(sums: Sums) -> dict[str, float]:
-    """Divide each sum by its weight. A metric without any weight is NaN."""
+    """Return the mean of each metric: its sum divided by its weight, or NaN if the weight is 0."""
     return {name: total / weight if weight else math.nan for name, (total, weight) in sums.items()}

@@ -16,7 +16,7 @@ from .step_agreement import Committed
 
 
 def all_gather(place: int, size: int, previous: Link | None, following: Link | None, item: Any) -> list[Any]:
-    """Exchange one value for each member, and return all values in ring order.
+    """All-gather one value from each worker, and return the values in ring order.
 
     A token travels around the ring twice. The first lap collects the values, and the second lap distributes them.
     """
@@ -41,18 +41,22 @@ def _send(link: Link, lap: int, items: list[Any]) -> None:
 def _receive(link: Link, lap: int, count: int) -> list[Any]:
     header = link.receive_header()
     if header.kind is not Kind.TOKEN or header.piece != lap:
-        raise LinkBroken("previous", f"protocol: {header} while the token of lap {lap} was due")
+        raise LinkBroken(
+            "previous", f"protocol error: received {header}, expected the all-gather message of round {lap}"
+        )
     try:
         items = msgpack_codec.unpack(link.receive_payload(header))
     except WireError as error:
         raise LinkBroken("previous", str(error)) from error
     if not isinstance(items, list) or len(items) != count:
-        raise LinkBroken("previous", f"protocol: token of lap {lap} does not hold {count} entries")
+        raise LinkBroken(
+            "previous", f"protocol error: the all-gather message of round {lap} does not contain {count} entries"
+        )
     return items
 
 
 def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Shape) -> int:
-    """Send a stored result to the next member, and return the ticket of the last frame."""
+    """Resend a step's all-reduce result to the next worker, and return the sequence number of the last frame."""
     payload = msgpack_codec.pack([msgpack_codec.encode(committed), shape.encode()])
     ticket = following.send(Kind.RESEND, committed.step, 0, 0, payload)
     for number, chunk in enumerate(shape.chunks(), 1):
@@ -63,12 +67,14 @@ def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Sh
 def receive_result(
     previous: Link, following: Link | None, step: int, take: Callable[[Shape], Buffer]
 ) -> tuple[Committed, int, Buffer, Shape]:
-    """Receive the result of `step` into a buffer from `take`, and forward it to `following` if that is given."""
+    """Receive the resent all-reduce result of `step`, and forward it to the link `following` if that is given."""
 
     def next_header(number: int) -> Header:
         header = previous.receive_header()
         if header.kind is not Kind.RESEND or header.step != step or header.piece != number:
-            raise LinkBroken("previous", f"protocol: {header} while piece {number} of result {step} was due")
+            raise LinkBroken(
+                "previous", f"protocol error: received {header}, expected chunk {number} of the result of step {step}"
+            )
         return header
 
     payload = previous.receive_payload(next_header(0))
@@ -79,7 +85,7 @@ def receive_result(
         header = next_header(number)
         view = buffer.data[chunk.start : chunk.end]
         if header.length != len(view):
-            raise LinkBroken("previous", f"protocol: {header.length} bytes, {len(view)} were due")
+            raise LinkBroken("previous", f"protocol error: received {header.length} bytes, expected {len(view)}")
         previous.receive_into(view)
         if following is not None:
             ticket = following.send(Kind.RESEND, step, number, 0, view)
@@ -92,7 +98,9 @@ def _decode_result_header(step: int, payload: bytes) -> tuple[Committed, Shape]:
         committed: Committed = msgpack_codec.decode(packed, Committed)
         shape = Shape.decode(shape)
     except (WireError, TypeError, ValueError) as error:
-        raise LinkBroken("previous", f"result sent again: {error}") from error
+        raise LinkBroken("previous", f"invalid resent result: {error}") from error
     if committed.step != step:
-        raise LinkBroken("previous", f"protocol: result of step {committed.step}, {step} was due")
+        raise LinkBroken(
+            "previous", f"protocol error: received the result of step {committed.step}, expected step {step}"
+        )
     return committed, shape

@@ -1,4 +1,4 @@
-"""Detects silent data corruption by computing some slots on two workers. All functions are pure.
+"""Detects silent data corruption by computing some micro-batch slots on two workers. All functions are pure.
 
 A step is audited at the start of a run and after a worker has joined, then at growing intervals, and also once in
 `INTERVAL` steps. In an audited step, each worker also computes one slot of another worker. Both report an `Attempt` in
@@ -21,17 +21,17 @@ from reknit.runtime.large_buffers import Buffer
 from .flat_layout import Shape
 
 INITIAL_STEPS = 2
-"""The number of consecutive steps that are audited at the start of a run and after a worker has joined."""
+"""The number of consecutive steps with redundant computation at the start of a run and after a worker joins."""
 INTERVAL = 150
-"""The steps between regular audits. A worker with one slot per step spends 1/150 of its time on them."""
+"""The number of steps between regular checks, in which each worker recomputes one micro-batch of a peer."""
 ATTEMPTS = 3
-"""How often each worker computes a contested slot. Two attempts of a random computation can be equal by chance."""
+"""How often each worker recomputes a micro-batch after a mismatch. Two random results can be equal by chance."""
 
 ORDER = -2
-"""A pseudo slot whose attempts compare the order of an epoch's samples, as drawn by a custom sampler."""
+"""A special slot index under which the workers compare the sample order that a custom sampler has drawn."""
 
 Cause = Literal["", "contested", "chance", "data", "machine", "unknown", "left out"]
-"""The outcome of an audit.
+"""The outcome of computing the same micro-batch slot several times and comparing the results.
 
 * "": All attempts agree.
 * "contested": The attempts differ, and more are needed to find the cause.
@@ -45,7 +45,7 @@ Cause = Literal["", "contested", "chance", "data", "machine", "unknown", "left o
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Check:
-    """A slot that both its owner and a checker compute. A worker that owns all slots checks itself."""
+    """A micro-batch that both its owner and a second worker compute. A single worker computes it twice."""
 
     slot: int
     owner: str
@@ -54,7 +54,7 @@ class Check:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """The digests from one computation of a slot. The field names are part of the wire format."""
+    """The digests from one computation of a micro-batch. The field names are part of the wire format."""
 
     slot: int
     worker: str
@@ -66,7 +66,7 @@ class Attempt:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """The outcome of an audit. The field names are part of the wire format."""
+    """The outcome of comparing redundantly computed micro-batches. The field names are part of the wire format."""
 
     cause: Cause = ""
     slot: int = -1  # The contested slot, or -1.
@@ -77,16 +77,16 @@ class Verdict:
 
     @property
     def commits(self) -> bool:
-        """Whether the step may be committed."""
+        """Whether the comparison of redundantly computed micro-batches allows the step to be committed."""
         return self.cause in ("", "chance")
 
 
 AGREED = Verdict()
-"""The verdict of a step in which nothing was compared."""
+"""The verdict of a step in which no micro-batch was computed redundantly."""
 
 
 def gradient_digest(shape: Shape, buffer: Buffer) -> int:
-    """Return a nonzero digest of the gradients in a slot's flat buffer, without module buffers and counters."""
+    """Return a nonzero digest of the gradients in a micro-batch's flat buffer, ignoring its other contents."""
     hasher = xxhash.xxh3_64()
     for section in shape.sections:
         hasher.update(buffer[section.start : section.start + section.gradients].data)
@@ -94,7 +94,7 @@ def gradient_digest(shape: Shape, buffer: Buffer) -> int:
 
 
 def due(step: int, start_step: int = 0) -> bool:
-    """Return whether a step is audited. `start_step` is the first step of the worker that has joined last.
+    """Return whether a step includes redundant computation. `start_step` is the newest worker's first step.
 
     The intervals double after the initial steps, because untracked state in a script diverges gradually.
     """
@@ -103,7 +103,7 @@ def due(step: int, start_step: int = 0) -> bool:
 
 
 def checks(step: int, owners: Sequence[Range], used: int, start_step: int = 0) -> tuple[Check, ...]:
-    """Assign one slot of another worker to each worker, in rotation. The first `used` slots contain samples."""
+    """Choose, in rotation, the micro-batch of a peer that each worker recomputes for verification in a step."""
     if not due(step, start_step):
         return ()
     turn = step % INTERVAL + step // INTERVAL
@@ -117,7 +117,11 @@ def checks(step: int, owners: Sequence[Range], used: int, start_step: int = 0) -
 
 
 def evaluate(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
-    """Compare the attempts. `voters` are the workers with slots, in ring order. The first one's data breaks a tie."""
+    """Compare the digests of redundantly computed micro-batches, and identify any faulty workers.
+
+    `voters` are the workers that computed micro-batches, in ring order. If they have different data and there is no
+    majority, the first one that has not joined recently is considered correct.
+    """
     by_slot: dict[int, list[Attempt]] = collections.defaultdict(list)
     for attempt in attempts:
         by_slot[attempt.slot].append(attempt)
@@ -169,13 +173,13 @@ def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Ver
 
 
 def _first_established(attempts: Iterable[Attempt], voters: Sequence[str]) -> str:
-    """Return the first voter that has not joined recently. The run has trained on that worker's data."""
+    """Return the first of `voters` that has not joined recently, whose data therefore serves as the reference."""
     new = {t.worker for t in attempts if t.new}
     return next((worker for worker in voters if worker not in new), voters[0])
 
 
 def _judge_gradients(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
-    """Find the faulty workers, given that all had the same micro-batch.
+    """Identify the faulty workers when the same micro-batch has produced different gradients.
 
     A worker whose gradient varies between attempts has no vote. Without a majority, a joining worker that has never
     agreed with another worker is considered faulty.
@@ -204,7 +208,7 @@ def _by_worker(attempts: Sequence[Attempt], what: Callable[[Attempt], int]) -> d
 
 
 def _majority(digests: dict[str, int], voters: Collection[str], attempts: Iterable[Attempt]) -> int:
-    """Return the digest that more than half of the voters have, or 0 if there is none.
+    """Return the digest that more than half of the voting workers have computed, or 0 if there is none.
 
     Joining workers alone cannot outvote the workers that have trained so far, because they may all lack the same
     untracked state.
@@ -221,18 +225,21 @@ def _outvote(
     return Verdict(cause, slot, wrong, next(w for w in voters if digests[w] == right), in_batch)
 
 
-HINT = "run it with a third worker, which tells whose fault it is; the run goes back to its last checkpoint"
+HINT = (
+    "use at least three workers so that a majority can identify the faulty one; the run resumes from its latest "
+    "checkpoint"
+)
 _SHOWN = 8
 _GRADIENT_HINT = (
-    "Check whether the script depends on untracked state (pass it to ring.track), a file, the time, an environment "
-    "variable or ring.id. If it does not, test the processor and memory of that machine"
+    "Check whether the script depends on untracked state (pass it to ring.track), a file, the time, an "
+    "environment variable or ring.id. If it does not, test the CPU and memory of that machine"
 )
 
 
 def describe(
     verdict: Verdict, step: int, samples: Sequence[int], generators: Sequence[str] = (), *, compared: int = -1
 ) -> str:
-    """Describe the outcome of an audit for the user.
+    """Return a message for the user that explains why redundant computations of a micro-batch differed.
 
     Args:
         generators: The names of the script's own random number generators.
@@ -243,40 +250,45 @@ def describe(
     wrong = ", ".join(verdict.wrong)
     if verdict.slot == ORDER:
         return (
-            f"the sampler of {wrong} gives the samples of this epoch (step {step}) in another order than that of "
-            f"{verdict.right}. Does it draw from something that is not the same everywhere: the time, a process's "
-            "number, hash() or a set, state that is not tracked?"
+            f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a different order than the "
+            f"sampler of {verdict.right}. Check whether it depends on the time, a process ID, hash(), the order "
+            "of a set, or untracked state."
         )
     if verdict.cause == "data":
         return (
-            f"the data or labels of {wrong} differ from those of {verdict.right}: {slot} holds other content there. "
-            "Check for different files or file order, an unseeded split (see --seed), and values from hash() or a set."
+            f"the data or labels of {wrong} differ from those of {verdict.right} in {slot}. Check for different "
+            "files or file order, an unseeded split (see --seed), and values from hash() or a set"
             + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == "machine":
         return (
-            f"{wrong} computes another gradient than {verdict.right} from the same weights and micro-batch: {slot}. "
-            + _GRADIENT_HINT
-            + _unverified_steps(verdict, step, compared)
+            f"{wrong} computes a different gradient than {verdict.right} from the same weights and data in "
+            f"{slot}. " + _GRADIENT_HINT + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == "left out":
-        return f"{wrong} leaves out a micro-batch that {verdict.right} computes, {slot}: its script has caught an error"
+        return (
+            f"{wrong} skipped a micro-batch that {verdict.right} computed, {slot}, because its script caught an "
+            "exception"
+        )
     if verdict.cause == "unknown":
         return (
-            f"{wrong} compute different gradients from the same weights and micro-batch, {slot}; "
-            "nothing tells whose is right"
+            f"{wrong} compute different gradients from the same weights and data in {slot}, and no majority shows "
+            "which is correct"
         )
     what = "micro-batches are" if verdict.in_batch else "gradients are"
     kept = f": {', '.join(generators[:3])}" if generators else ""
     return (
-        f"{what} not reproducible: {slot} is another one each time it is computed. Something in the script draws "
-        f"random numbers, or keeps a state, of its own{kept}; make it anew for each sample or micro-batch, from the "
+        f"{what} not reproducible: {slot} differs each time it is computed. The script uses its own random "
+        f"generator or keeps its own state{kept}. Create the generator for each sample or micro-batch from the "
         "slot's seed: numpy.random.default_rng(torch.initial_seed())"
     )
 
 
 def _unverified_steps(verdict: Verdict, step: int, compared: int) -> str:
-    """Name the committed steps that may already have been wrong."""
+    """Return a sentence that lists the committed steps in which a faulty worker's gradients were not verified."""
     if step - compared < 2:
         return ""
-    return f". What {', '.join(verdict.wrong)} computed in steps {compared + 1} to {step - 1} was compared by nobody"
+    return (
+        f". The gradients that {', '.join(verdict.wrong)} computed in steps {compared + 1} to {step - 1} were not "
+        "verified"
+    )

@@ -1,7 +1,7 @@
 """The control message, with which the workers of a ring agree on everything about a step other than its gradient.
 
 Each worker from the first to the last owner adds its requests (`merge`). The owner of the last slot turns them into a
-decision (`settle`), which travels to all workers with the result. An agreement thus needs no service and no additional
+decision (`settle`), which is sent to all workers with the result. An agreement thus needs no service and no additional
 message. All functions are pure. The names of the fields, and of the two message classes, are part of the wire format.
 """
 
@@ -28,7 +28,7 @@ NEVER = 1 << 62
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """A slot assignment from the shards service. Plans are ordered by generation and version."""
+    """An assignment of micro-batch slots to workers. Plans are ordered by generation and then by version."""
 
     generation: int
     version: int
@@ -37,7 +37,7 @@ class Plan:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SlotNote:
-    """The outputs of a computed slot other than its gradient."""
+    """The outputs of a micro-batch other than its gradient, such as its metrics."""
 
     slot: int
     # The global mean is the total of the sums divided by the total of the weights, both in slot order.
@@ -48,7 +48,7 @@ class SlotNote:
 
 
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The requests and observations that the control message collects from the workers."""
+    """The requests and digests that the workers add to the control message at the end of each all-reduce."""
 
     plan: Plan | None = None  # The latest plan that a worker has received.
     leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
@@ -76,7 +76,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Settled(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The decision of a step, which is binding for all workers."""
+    """The workers' joint decision at the end of a step, such as whether to take a checkpoint or to stop."""
 
     owners: tuple[Range, ...]  # The assignment of the next step, in ring order. It is empty if the run ends.
     leaving: frozenset[str] = frozenset()  # The workers whose request to leave is granted. They have no slots.
@@ -122,11 +122,11 @@ class Committed:
 
 
 def merge(a: StepRequests, b: StepRequests) -> StepRequests:
-    """Combine the requests of workers with different slots and equal digests. The order does not matter."""
+    """Combine the control message contributions of two workers. The order of the arguments does not matter."""
     candidates = [p for p in (a.plan, b.plan) if p is not None]
-    newest = max(candidates, key=lambda p: (p.generation, p.version), default=None)
+    latest = max(candidates, key=lambda p: (p.generation, p.version), default=None)
     return StepRequests(
-        plan=newest,
+        plan=latest,
         leaving=a.leaving | b.leaving,
         checkpoint=max(a.checkpoint, b.checkpoint),
         ledger=max(a.ledger, b.ledger),
@@ -159,16 +159,16 @@ def settle(
     used: int | None = None,  # The number of slots that contain samples. By default all slots do.
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> Settled:
-    """Decide the owners of the next step, and grant or defer the other requests.
+    """Assign the micro-batch slots of the next step, and grant or defer the workers' other requests.
 
-    A plan replaces the owners only if it `is_applicable`. The slots of leaving workers go to the remaining workers. If
-    all workers leave, the run stops after this step. Unless the job was asked to stop, leaving is deferred in three
-    cases: a syncing worker still needs the state, the last checkpoint has not been requested yet, or too few workers
-    would remain and the checkpoint is not on disk yet.
+    A new assignment from the shards service is used only if it `is_applicable`. The slots of leaving workers go to the
+    remaining workers. If all workers leave, the run stops after this step. Unless the job was asked to stop, leaving is
+    deferred in three cases: a syncing worker still needs the state, the last checkpoint has not been requested yet, or
+    too few workers would remain and the checkpoint is not on disk yet.
 
     Args:
-        current: The members that were up to date in the handshake. A plan may name others that have caught up.
-        too_few: Returns whether these remaining members are too few to continue.
+        current: The workers that were up to date in the recovery handshake. Others may have caught up since.
+        too_few: Returns whether the given remaining workers are too few to continue.
     """
     ranges = tuple(owners)
     if requests.plan is not None and is_applicable(requests.plan, slots, generation, ring, ring):
@@ -218,7 +218,7 @@ def settle(
 
 
 def is_applicable(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]) -> bool:
-    """Return whether a plan is for this generation, covers all slots, and names `current` members in ring order."""
+    """Return whether a micro-batch assignment is valid for this generation, its workers and their ring order."""
     order = {worker: place for place, worker in enumerate(ring)}
     busy = [r.worker for r in plan.ranges if r.end > r.first]
     return (
@@ -246,13 +246,13 @@ def decode(data: bytes) -> StepRequests | Settled:
     for kind, head in _HEADS.items():
         if data.startswith(head):
             return msgpack_codec.decode(data[len(head) :], kind)
-    raise WireError("not a control piece")
+    raise WireError("not a control message")
 
 
 def relieved(worker: str, settled: Settled, owners: Sequence[Range]) -> bool:
-    """Return whether a worker may leave: its request was granted, and a remaining worker is among this step's `owners`.
+    """Return whether a worker may exit: its request to leave was granted, and an active worker remains.
 
-    It is not enough that a remaining worker has slots in the next step. While that worker had no slots, it could not
-    add to the control message, so it may be about to leave too.
+    The remaining worker must have computed micro-batches in this step, that is, be in `owners`. An idle worker cannot
+    add its requests to the control message, so it may be about to leave too.
     """
     return worker in settled.leaving and any(one.worker not in settled.leaving for one in owners)

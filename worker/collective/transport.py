@@ -30,26 +30,26 @@ class Transport(Protocol):
     """An implementation of the ordered all-reduce. Only the ring thread calls it."""
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
-        """Reduce one step, and return its agreement and the new rolling hash. Workers without slots also take part."""
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
 
     def close(self) -> None:
         """Abort any operation in progress and release all resources. This method is idempotent."""
 
 
 class TcpTransport:
-    """Reduces over the ring's own links."""
+    """Runs the all-reduce over the connections between ring neighbors, without a process group."""
 
     def reduce(self, work: Reduction) -> tuple[Settled, int]:
-        """Reduce one step, and return its agreement and the new rolling hash."""
+        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         return work.run()
 
     def close(self) -> None:
-        """Do nothing, because the ring thread owns the links."""
+        """Do nothing, because the ring thread owns and closes the connections that this transport uses."""
 
 
 @dataclasses.dataclass(frozen=True)
 class TransportSpec:
-    """Describes one transport. The two checks raise `UsageError`."""
+    """An all-reduce transport's factory and its requirement checks, which raise `UsageError` on failure."""
 
     # Receives the device, and a function that returns whether the membership has changed.
     create: Callable[[torch.device, Callable[[], bool]], Transport]
@@ -70,16 +70,16 @@ TRANSPORTS = {
 
 @dataclasses.dataclass(frozen=True)
 class PinnedShape(Shape):
-    """A shape whose buffers are in pinned memory, which a GPU can access without a staging copy."""
+    """A gradient buffer layout that allocates pinned (page-locked) memory for faster copies to and from a GPU."""
 
     def empty(self) -> Buffer:
-        """Allocate an uninitialized buffer. Buffers are pooled, so each one is pinned only once."""
+        """Allocate an uninitialized gradient buffer in pinned memory."""
         buffer: Buffer = torch.empty(self.nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
         return buffer
 
 
 class TransportChoice:
-    """The transport of a run, checked against this machine and the trained parameters."""
+    """The all-reduce transport selected for a run, validated against this machine and the trained parameters."""
 
     def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
         tensors = list(parameters)
@@ -89,7 +89,7 @@ class TransportChoice:
         self.supports_overlap = self._spec.supports_overlap
 
     def buffer_shape(self, shape: Shape) -> Shape:
-        """Return the shape to allocate buffers with, which is pinned if any parameter is on a GPU."""
+        """Return the layout to allocate gradient buffers with. It uses pinned memory if a parameter is on a GPU."""
         return PinnedShape(shape.sections, shape.schema) if self._on_gpu else shape
 
     def create(self, interrupted: Callable[[], bool]) -> Transport:
@@ -101,7 +101,7 @@ def available(name: str) -> TransportSpec:
     """Look up a transport. Raises `UsageError` if it does not exist or cannot work on this machine."""
     if name not in TRANSPORTS:
         choices = ", or ".join(known + spec.usage for known, spec in TRANSPORTS.items())
-        raise UsageError(f"there is no transport {name!r}", hint=f"use {choices}")
+        raise UsageError(f"unknown transport {name!r}", hint=f"use {choices}")
     TRANSPORTS[name].check_machine()
     return TRANSPORTS[name]
 

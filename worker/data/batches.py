@@ -1,4 +1,4 @@
-"""Micro-batches: samples fetched and collated, under random numbers of their own."""
+"""Fetches and collates micro-batches, seeding the random number generators separately for each one."""
 
 from __future__ import annotations
 
@@ -24,29 +24,30 @@ Collate = Callable[[list[Any]], Any]
 
 
 def length_of(dataset: Any, call: str = "ring.steps") -> int:
-    """Length of a map-style dataset, which was given to `call`."""
+    """Return the length of a map-style dataset. ``call`` names the calling API in error messages."""
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
         raise UnsupportedInRingMode(
-            f"{type(dataset).__name__} cannot be split by sample: it lacks __len__ or __getitem__",
-            hint=f"give {call} a map-style dataset; an iterable has no order that all workers could know",
+            f"{type(dataset).__name__} cannot be split by sample: it has no __len__ or no __getitem__",
+            hint=f"pass a map-style dataset to {call}; the samples of an iterable have no indices that all workers "
+            "could share",
         )
     samples = len(dataset)
     if samples < 1:
-        raise UsageError(f"the dataset given to {call} is empty", hint="check its path and filters")
+        raise UsageError(f"the dataset passed to {call} is empty", hint="check its path and filters")
     return samples
 
 
 class Fetched(msgspec.Struct, frozen=True):
-    """A batch."""
+    """A collated micro-batch and its size."""
 
     batch: Any
-    size: int  # samples in it: those asked for, unless some were left out
-    doubt: str = ""  # what to say of that number if the script counts on it; empty: it is certain
-    about: Any = None  # what else is known of it
+    size: int  # Number of samples in the batch. It is less than requested if the collate function dropped some.
+    size_warning: str = ""  # Warning to print if the loss is weighted by `size`; empty if the size is certain.
+    about: Any = None  # Additional information from the source, such as a position in a stream.
 
 
 class Fetch:
-    """Sample ids to a batch, by `__getitems__(list of ids)` where the dataset has it; torch collates by default."""
+    """Loads and collates samples by index, using the dataset's ``__getitems__`` if it has one."""
 
     def __init__(self, dataset: Any, collate: Collate | None = None) -> None:
         self._own = collate is not None
@@ -55,11 +56,11 @@ class Fetch:
         self._many: Callable[[Sequence[int]], list[Any]] | None = getattr(dataset, "__getitems__", None)
 
     def __call__(self, ids: Sequence[int]) -> Fetched:
-        """Return the batch of these samples."""
+        """Load the dataset samples with the given indices and collate them into a micro-batch."""
         return self.collated(self._many(list(ids)) if self._many is not None else [self._dataset[i] for i in ids])
 
     def collated(self, items: list[Any]) -> Fetched:
-        """Return the batch that these samples make."""
+        """Collate loaded samples, and determine how many of them the batch contains."""
         if not self._own:
             return Fetched(self._collate(items) if items else None, len(items))
         missing = sum(item is None for item in items)
@@ -68,33 +69,38 @@ class Fetch:
         except Exception:
             if missing < len(items):
                 raise
-            batch = None  # nothing was there to collate
+            batch = None  # All samples were None, so there was nothing to collate.
         size = size_of(batch, items)
         if batch is None and not missing:
-            size = len(items)  # the script has its data from elsewhere
-        doubt = "" if size == len(items) else _doubt(size, len(items), missing)
-        return Fetched(batch, len(items) if size is None else size, doubt)
+            size = len(items)  # The collate function returns nothing; the script gets its data elsewhere.
+        size_warning = "" if size == len(items) else _size_warning(size, len(items), missing)
+        return Fetched(batch, len(items) if size is None else size, size_warning)
 
 
-def _doubt(size: int | None, samples: int, missing: int) -> str:
+def _size_warning(size: int | None, samples: int, missing: int) -> str:
     if size is not None:
         return (
-            f"a batch holds {size} samples where {samples} were asked for, and counts by what it holds: if its loss is "
-            "a mean over something else (tokens, say), write step.backward(loss, weight=number of them)"
+            f"a batch contains {size} samples although {samples} were requested, and is weighted by the number it "
+            "contains. If the loss is a mean over something else, such as tokens, pass their count: "
+            "step.backward(loss, weight=count)"
         )
     if missing:
         return (
-            f"the dataset gave None for {missing} of {samples} samples, and the batch does not tell how many it holds: "
-            "it counts by all; write step.backward(loss, weight=number of samples in the batch)"
+            f"the dataset returned None for {missing} of {samples} samples, and the size of the batch cannot be "
+            "determined, so it is weighted as a full batch. Pass its size: step.backward(loss, weight=size)"
         )
     return ""
 
 
 class Batches:
-    """Micro-batches of a course over a dataset."""
+    """Provides the micro-batches of a map-style dataset according to a sample schedule.
 
-    def __init__(self, dataset: Any, course: SampleSchedule, collate: Collate | None = None) -> None:
-        self.course = course
+    This is also the base class for the other sources of micro-batches: data loaders, iterable datasets, and scripts
+    that generate their own data.
+    """
+
+    def __init__(self, dataset: Any, schedule: SampleSchedule, collate: Collate | None = None) -> None:
+        self.schedule = schedule
         self.dataset = dataset
         self._last: tuple[int, int, tuple[int, ...]] = (-1, -1, ())
         self._fetch = Fetch(dataset, collate)
@@ -102,85 +108,88 @@ class Batches:
         self._got = Fetched(None, 0)
         self._fetched = False
         self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.declared`.
-        # slots of a step that this worker will have, as far as is known
+        # Returns the slots that this worker is expected to compute in a step. It is used for prefetching.
         self.owned: Callable[[int], Sequence[int]] = lambda _step: ()
-        self.first_order = 0  # digest of the first epoch's order, if a sampler draws it
+        self.first_order = 0  # Digest of the first epoch's sample order, if a sampler determines that order.
 
     def close(self) -> None:
-        """Nothing is fetched any more."""
+        """Release the resources that are used to load micro-batches, such as data loader processes."""
 
     def content(self, seconds: float, /) -> Content:
-        """What the dataset holds, as far as can be seen in so many seconds."""
-        return dataset_fingerprint.take(self.dataset, self.course.samples, self.seed, seconds=seconds)
+        """Return a fingerprint of the dataset's content, spending at most about ``seconds`` of CPU time on it."""
+        return dataset_fingerprint.take(self.dataset, self.schedule.samples, self.seed, seconds=seconds)
 
     def epoch_of(self, step: int) -> int:
-        """Epoch of a step."""
-        return self.course.epoch_of(step)
+        """Return the epoch that contains ``step``."""
+        return self.schedule.epoch_of(step)
 
     def ends_epoch(self, step: int) -> bool:
-        """True for the last step of an epoch."""
-        return (step + 1) % self.course.steps_an_epoch == 0
+        """Return whether ``step`` is the last step of an epoch."""
+        return (step + 1) % self.schedule.steps_per_epoch == 0
 
     def over(self) -> bool:
-        """True if the data have come to their end, where nobody knew before when that would be."""
+        """Return whether a data source of unknown length is exhausted."""
         return False
 
     def applied(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
-        """A step is complete, whose slots have told this of a stream."""
+        """Advance the position in an iterable dataset after a step is committed. Does nothing for other datasets."""
 
     def note(self, _step: int, _slot: int, /) -> LaneNote | None:
-        """What a slot has to say of a stream."""
+        """Return the position in an iterable dataset after a micro-batch, or None for other kinds of dataset."""
         return None
 
     def auditable(self, _step: int, /) -> bool:
-        """True if another worker's slot can be had without great effort."""
+        """Return whether another worker's micro-batch in this step can be loaded cheaply to verify its gradients."""
         return True
 
     def far(self, _step: int, _slot: int, /) -> bool:
-        """True if a slot can be had only by reading a long way."""
+        """Return whether loading a micro-batch requires skipping over a large part of an iterable dataset."""
         return False
 
     def export(self) -> Any:
-        """Where the run stands in its data, if the number of its steps does not tell; plain."""
+        """Return the current position in the dataset for saving, or None if the step number alone determines it."""
         return None
 
     def restore(self, position: Any, step: int) -> None:
-        """Take over what `export` gave before a step; None: nobody did."""
+        """Restore the dataset position that `export` saved before ``step``. ``position`` is None if none was saved."""
 
     def count(self, step: int) -> int:
-        """Samples of a step."""
-        first, end = self.course.span(step)
+        """Return the number of samples in the global batch of ``step``."""
+        first, end = self.schedule.span(step)
         return end - first
 
     def drawn(self, _step: int, /) -> Drawn | None:
-        """The order of the step's epoch, if a sampler draws it and has done so (any thread)."""
+        """Return the sample order of the step's epoch, if a sampler has already produced it. Thread-safe."""
         return None
 
     def order_of(self, step: int) -> tuple[int, int] | None:
-        """Epoch of the step, and the digest of its order, likewise."""
+        """Return the step's epoch and the digest of its sample order, if a sampler has produced it. Thread-safe."""
         drawn = self.drawn(step)
-        return None if drawn is None else (self.course.epoch_of(step), drawn.digest)
+        return None if drawn is None else (self.schedule.epoch_of(step), drawn.digest)
 
     @property
     def size(self) -> int:
-        """Samples in the batch that was fetched last."""
+        """The number of samples in the most recently fetched batch."""
         return self._got.size
 
     @property
-    def doubt(self) -> str:
-        """What to say if the script counts on that number."""
-        return self._got.doubt
+    def size_warning(self) -> str:
+        """The warning to print if the loss is weighted by an uncertain batch size, or an empty string."""
+        return self._got.size_warning
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Ids of a slot's samples, to name them by (any thread)."""
+        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``. Thread-safe."""
         last = self._last
         if last[:2] != (step, slot):
-            last = self._last = (step, slot, tuple(self.course.slot_samples(step, slot).tolist()))
+            last = self._last = (step, slot, tuple(self.schedule.slot_samples(step, slot).tolist()))
         return last[2]
 
     def fetch(self, step: int, slot: int) -> Any:
-        """Seed for the slot and return its batch; the random numbers go on from there in the forward pass."""
-        self.seed_all(slot_seed(self.course.seed, step, slot))
+        """Seed the random number generators for micro-batch ``slot`` of ``step``, and load that micro-batch.
+
+        The forward pass continues from the resulting RNG state.
+        """
+        self.seed_all(slot_seed(self.schedule.seed, step, slot))
         self._got = self._fetch(self.samples(step, slot))
         if not self._fetched:
             self._fetched = True
@@ -188,41 +197,44 @@ class Batches:
         return self._got.batch
 
     def seed(self, seed: int) -> None:
-        """Seed the global generators, and those that the dataset or the collate function keeps for itself."""
+        """Seed the global random number generators and those of the dataset and the collate function."""
         seed_all(seed)
         self._own.seed(seed)
 
     def begin(self, step: int) -> None:
-        """Seed for what the script does before the micro-batches of a step: also on a worker that begins with it."""
-        self.seed_all(slot_seed(self.course.seed, step, -1))
+        """Seed the random number generators for the code that runs before the first micro-batch of ``step``."""
+        self.seed_all(slot_seed(self.schedule.seed, step, -1))
 
     def settle(self, step: int, passes: int = 0) -> None:
-        """Seed for what the script does after the last micro-batch (of a further pass): equal on all workers."""
-        self.seed_all(slot_seed(self.course.seed, step, self.course.slots + passes))
+        """Seed the random number generators identically on all workers, for the code after a step's micro-batches.
+
+        ``passes`` selects a different seed for each repeated pass over the micro-batches of the same step.
+        """
+        self.seed_all(slot_seed(self.schedule.seed, step, self.schedule.slots + passes))
 
     def generators(self) -> list[Any]:
-        """Return the generators, other than the global ones, that `seed_all` seeds."""
+        """Return the random number generators that `seed_all` seeds in addition to the global ones."""
         return [*self._own.generators, *(generator for _, generator in self.declared_generators)]
 
     def seed_all(self, seed: int) -> None:
-        """Like `seed`, but also seed the generators that the script has declared."""
+        """Seed the global random number generators, those of the dataset, and those passed to ``ring.track``."""
         self.seed(seed)
         if self.declared_generators:
             seed_each(self.declared_generators, seed)
 
 
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:
-    """Return how many samples are in a batch that was made of `items`, None if it does not tell.
+    """Return the number of samples in a batch that was collated from ``items``, or None if it is ambiguous.
 
-    The parts of a batch (the items of a tuple, list or dict) have a length each. If one of them has that of all
-    samples, nothing was left out; if all have the same other one, the batch holds so many.
+    The function compares the lengths of the batch's fields. If any field has one entry for each item, no sample was
+    dropped. Otherwise, if all fields have the same length, that length is the size.
     """
     if batch is None:
         return 0
     if isinstance(batch, (tuple, list)):
         known = {id(item) for item in items}
         if all(id(part) in known for part in batch):
-            return len(batch)  # the samples as they are
+            return len(batch)  # The batch is a list of the unchanged samples.
         parts = list(batch)
     else:
         parts = _parts(batch)
@@ -238,7 +250,7 @@ def _parts(batch: Any) -> list[Any]:
         return list(batch.values())
     if hasattr(batch, "shape"):
         return [batch]
-    return list(getattr(batch, "__dict__", {}).values())  # a class of the script's own
+    return list(getattr(batch, "__dict__", {}).values())  # The batch is an instance of a user-defined class.
 
 
 def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
@@ -246,7 +258,7 @@ def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None
     if shape is None:
         return len(part) if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping)) else None
     if len(shape) > 1 and shape[1] == samples and tuple(shape[1:]) not in shapes:
-        return samples  # time comes first, the samples second
+        return samples  # The layout is (time, batch, ...).
     return int(shape[0]) if len(shape) else None
 
 
@@ -257,13 +269,13 @@ def _shapes(item: Any) -> list[tuple[int, ...]]:
 
 @dataclasses.dataclass(frozen=True)
 class Draw:
-    """What a script gets in place of a micro-batch.
+    """The index and seed that a script receives instead of a micro-batch when it generates its own data.
 
-    The global generators of torch, numpy and `random` are seeded for it as well.
+    The global random number generators of torch, NumPy and `random` are also seeded for each draw.
 
     Attributes:
-        number: of the draw, counted over the whole run: each is there once.
-        seed: its own, 63 bits: for an environment, say.
+        number: Index of the draw. Each index occurs exactly once in a run.
+        seed: A 63-bit seed for this draw, for example to reset a simulated environment.
     """
 
     number: int
@@ -271,34 +283,34 @@ class Draw:
 
     @property
     def generator(self) -> torch.Generator:
-        """A new generator of torch's with this seed, on the CPU."""
+        """A new CPU ``torch.Generator`` that is seeded with `seed`."""
         return torch.Generator("cpu").manual_seed(self.seed)
 
     @property
     def rng(self) -> np.random.Generator:
-        """A new generator of numpy's with this seed."""
+        """A new NumPy generator that is seeded with `seed`."""
         return np.random.default_rng(self.seed)
 
 
 class Draws(Batches):
-    """A draw for each slot.
+    """Provides a `Draw` (an index and a seed) in place of each micro-batch, for scripts that have no dataset.
 
     Args:
-        steps: of the whole run.
-        slots: draws in each.
-        seed: root of their seeds.
+        steps: Total number of steps in the run.
+        slots: Number of micro-batches in each step.
+        seed: The seed from which the seed of each micro-batch is derived.
     """
 
     def __init__(self, steps: int, slots: int, seed: int) -> None:
         super().__init__(None, SampleSchedule(steps * slots, 1, slots, 1, seed, order="draws"))
-        self._got = Fetched(None, 1)  # each draw counts as one, unless the script says another weight
+        self._got = Fetched(None, 1)  # Each draw has weight 1 unless the script passes a different weight.
 
     def content(self, _seconds: float, /) -> Content:
-        """There is nothing to compare."""
+        """Return an empty fingerprint, because there is no dataset to compare."""
         return Content()
 
     def fetch(self, step: int, slot: int) -> Draw:
-        """Seed for the slot and return its draw."""
-        seed = slot_seed(self.course.seed, step, slot)
+        """Seed the random number generators for a micro-batch, and return its index and seed as a `Draw`."""
+        seed = slot_seed(self.schedule.seed, step, slot)
         self.seed_all(seed)
         return Draw(self.samples(step, slot)[0], seed)

@@ -1,7 +1,7 @@
-"""A digest of whatever a dataset or a collate function returns: equal content has equal digests, in any process.
+"""Computes digests of samples and batches. Equal content has the same digest in every process.
 
-Tensors, arrays and images by type, shape and bytes; numbers, text and containers by value; other objects by their
-attributes. Nothing depends on addresses, on `hash()` or on the order of a set.
+Tensors, arrays and images are hashed by type, shape and bytes; numbers, strings and containers by value; and other
+objects by their attributes. The result does not depend on addresses, on `hash()` or on the iteration order of a set.
 """
 
 from __future__ import annotations
@@ -16,37 +16,37 @@ import torch
 import xxhash
 
 _PLAIN = (type(None), bool, int, float, complex, str, range, slice, enum.Enum, torch.dtype, torch.device)
-_DEEPEST = 12
-"""Containers in each other, from which on something is taken to hold itself."""
+_MAX_DEPTH = 12
+"""Maximum nesting depth. A more deeply nested value is assumed to contain a reference cycle."""
 
 
-class Opaque(TypeError):
-    """Something whose content cannot be seen: a file, a function, an object of native code."""
+class OpaqueValueError(TypeError):
+    """The value contains an object whose content cannot be read, such as a file, a function or a native object."""
 
 
 def digest(value: Any) -> int:
-    """Return a digest of the value, never 0; or 0 if it holds something whose content cannot be seen."""
+    """Return a nonzero digest of ``value``, or 0 if it contains an object whose content cannot be read."""
     hasher = xxhash.xxh3_64()
     try:
-        _feed(hasher, value, 0)
-    except (Opaque, RuntimeError, ValueError, AttributeError):
+        _update(hasher, value, 0)
+    except (OpaqueValueError, RuntimeError, ValueError, AttributeError):
         return 0
     return hasher.intdigest() or 1
 
 
-def _feed(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
-    if depth > _DEEPEST:
-        raise Opaque("too deep")
+def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
+    if depth > _MAX_DEPTH:
+        raise OpaqueValueError("the value is nested too deeply")
     match value:
         case torch.Tensor():
             _tensor(hasher, value)
         case np.ndarray() | np.generic() if not value.dtype.hasobject:
-            _head(hasher, "array", value.dtype, value.shape)
+            _header(hasher, "array", value.dtype, value.shape)
             hasher.update(np.ascontiguousarray(value).tobytes())
         case _ if isinstance(value, _PLAIN):
-            _head(hasher, type(value).__name__, repr(value))  # exact, also for floats
+            _header(hasher, type(value).__name__, repr(value))  # repr() is exact, including for floats.
         case bytes() | bytearray():
-            _head(hasher, "bytes", len(value))
+            _header(hasher, "bytes", len(value))
             hasher.update(value)
         case np.ndarray() | Mapping() | Set() | Sequence():
             _container(hasher, value, depth + 1)
@@ -57,23 +57,23 @@ def _feed(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
 def _container(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     match value:
         case np.ndarray():
-            _head(hasher, "objects", value.shape)
+            _header(hasher, "objects", value.shape)
             items = value.ravel().tolist()
         case Mapping():
-            _head(hasher, "mapping", len(value))
+            _header(hasher, "mapping", len(value))
             items = [part for pair in value.items() for part in pair]
         case Set():
-            _head(hasher, "set", *sorted(_alone(item, depth) for item in value))
+            _header(hasher, "set", *sorted(_separate_digest(item, depth) for item in value))
             items = []
         case _:
-            _head(hasher, "sequence", len(value))
+            _header(hasher, "sequence", len(value))
             items = list(value)
     for item in items:
-        _feed(hasher, item, depth)
+        _update(hasher, item, depth)
 
 
-def _head(hasher: xxhash.xxh3_64, *said: object) -> None:
-    hasher.update("\0".join(map(str, said)).encode(errors="surrogatepass") + b"\n")
+def _header(hasher: xxhash.xxh3_64, *items_to_hash: object) -> None:
+    hasher.update("\0".join(map(str, items_to_hash)).encode(errors="surrogatepass") + b"\n")
 
 
 def _tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
@@ -81,25 +81,25 @@ def _tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
     if plain.layout is not torch.strided:
         plain = plain.to_dense()
     plain = plain.resolve_conj().resolve_neg().cpu().contiguous()
-    _head(hasher, "tensor", plain.dtype, tuple(plain.shape))
+    _header(hasher, "tensor", plain.dtype, tuple(plain.shape))
     if plain.numel():
         hasher.update(plain.view(-1).view(torch.uint8).numpy().data)
 
 
-def _alone(value: Any, depth: int) -> int:
+def _separate_digest(value: Any, depth: int) -> int:
     hasher = xxhash.xxh3_64()
-    _feed(hasher, value, depth)
+    _update(hasher, value, depth)
     return int(hasher.intdigest())
 
 
 def _other(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
-    """An image, or an object that holds its content in attributes."""
-    _head(hasher, "object", type(value).__qualname__)
+    """Hash an image, or an object that stores its content in attributes."""
+    _header(hasher, "object", type(value).__qualname__)
     if callable(getattr(value, "tobytes", None)) and hasattr(value, "size"):
-        _feed(hasher, (getattr(value, "mode", ""), value.size, value.tobytes()), depth)
+        _update(hasher, (getattr(value, "mode", ""), value.size, value.tobytes()), depth)
     elif dataclasses.is_dataclass(value):
-        _feed(hasher, {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}, depth)
+        _update(hasher, {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}, depth)
     elif callable(value) or not hasattr(value, "__dict__"):
-        raise Opaque(type(value).__name__)
+        raise OpaqueValueError(type(value).__name__)
     else:
-        _feed(hasher, vars(value), depth)
+        _update(hasher, vars(value), depth)

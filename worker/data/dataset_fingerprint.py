@@ -1,7 +1,7 @@
-"""What this worker's dataset holds, for its terms: samples are fetched before the run begins, as many as time allows.
+"""Computes a fingerprint of the dataset, so that the membership service can reject workers that have different data.
 
-A sample that is another one at the second try is not reproducible: then nothing is told, and the first steps' audit
-finds out why. Random numbers are as before afterwards.
+The worker hashes as many samples as its time budget allows before it registers. If fetching the first sample twice
+gives different results, the fingerprint is empty, and the redundant computation in the first steps reports the cause.
 """
 
 from __future__ import annotations
@@ -20,37 +20,38 @@ from reknit.sampling.sample_order import slot_seed
 from . import content_digest
 
 SECONDS = 0.5
-"""Processor time that a worker takes for it before it registers; one sample may take longer."""
+"""CPU seconds that a worker spends on the dataset fingerprint. A single slow sample can exceed this."""
 AGAIN = 0.25
-"""... one that is started again: its node's data were looked at, and it is waited for."""
-LONGEST = 4.0
-"""So many times as long it may last in all, where files are slow or the machine is busy."""
+"""CPU seconds that a restarted worker spends on the dataset fingerprint. Its node's data was already checked."""
+WALL_TIME_FACTOR = 4.0
+"""Wall time limit for the dataset fingerprint, as a multiple of its CPU time budget."""
 _CHUNK = 64
 
 
 def take(
     dataset: Any,
     samples: int,
-    seed: Callable[[int], None],  # seeds all random generators that a sample may depend on
+    seed: Callable[[int], None],  # Seeds all random generators that a sample may use.
     *,
-    seconds: float = SECONDS,  # processor time that it may take
+    seconds: float = SECONDS,  # CPU time budget.
 ) -> Content:
-    """Fetch samples and return what tells whether another worker's are the same."""
+    """Fetch samples in a fixed pseudorandom order, and return their digests for comparison with other workers."""
 
     def fetch(sample: int) -> int:
         try:
             return content_digest.digest(dataset[sample])
-        except Exception as error:  # noqa: BLE001 - a broken sample is one here as there; the step that needs it says so
+        except Exception as error:  # noqa: BLE001 - a bad sample fails on every worker; its step reports the error
             return content_digest.digest(type(error).__name__)
 
-    busy, end = time.thread_time() + seconds, time.monotonic() + LONGEST * seconds
+    busy, end = time.thread_time() + seconds, time.monotonic() + WALL_TIME_FACTOR * seconds
     digests: list[tuple[int, int]] = []
     sums: dict[str, tuple[int, ...]] = {}
     sizes = sorted({*(size for size in TIERS if size < samples), samples})
     for begin in range(0, samples, _CHUNK):
         places = np.arange(begin, min(begin + _CHUNK, samples), dtype=np.uint64)
         for sample in map(int, permute(places, samples, 0, 0)):
-            if len(digests) < FEW or len(digests) == begin:  # to seed for each one takes longer than to fetch it
+            # Seeding for every sample would take longer than fetching it.
+            if len(digests) < FEW or len(digests) == begin:
                 seed(slot_seed(0, sample, 0))
             digests.append((sample, fetch(sample)))
             if digests[-1][1] == 0 or (len(digests) == 1 and _differs(digests[0], seed, fetch)):
@@ -58,15 +59,15 @@ def take(
             if len(digests) == sizes[0]:
                 sums[str(sizes.pop(0))] = combine(digests, samples)
             if time.thread_time() > busy or time.monotonic() > end:
-                return _told(digests, sums)
-    return _told(digests, sums)
+                return _fingerprint(digests, sums)
+    return _fingerprint(digests, sums)
 
 
 def _differs(first: tuple[int, int], seed: Callable[[int], None], fetch: Callable[[int], int]) -> bool:
-    """True if the sample is another one at the second try."""
+    """Return whether the sample has a different digest when it is fetched a second time."""
     seed(slot_seed(0, first[0], 0))
     return fetch(first[0]) != first[1]
 
 
-def _told(digests: list[tuple[int, int]], sums: dict[str, tuple[int, ...]]) -> Content:
+def _fingerprint(digests: list[tuple[int, int]], sums: dict[str, tuple[int, ...]]) -> Content:
     return Content(samples={str(sample): digest for sample, digest in digests[:FEW]}, sums=sums)

@@ -10,7 +10,7 @@ from reknit.config.child_process_env import WorkerContext
 
 
 def seed_generators(context: WorkerContext) -> None:
-    """Seed Python, NumPy and torch identically in all processes, if ``--seed`` or ``--ring`` asks for that.
+    """Seed Python, NumPy and torch identically in all processes, if ``--seed`` or ``--ring`` is given.
 
     Without a seed, a call such as ``random_split`` would give each ring worker different samples.
     """

@@ -24,17 +24,17 @@ def batches_of(
     collate: Collate | None,
     steps: int | None = None,
 ) -> Batches:
-    """Return the micro-batches of whatever `ring.steps` was given; see there.
+    """Create the source of micro-batches from the arguments of ``ring.steps``.
 
     Raises:
-        UsageError: it is nothing that can be trained on so, or something else that was said does not fit it.
+        UsageError: If the type of ``data`` is not supported, or if another argument conflicts with it.
     """
     if data is None:
         return _draws(steps, slots, seed, other=micro_batch is not None or collate is not None or epochs != 1)
     if isinstance(data, DataLoader) and (micro_batch is not None or collate is not None):
         raise UsageError(
-            "ring.steps was given a DataLoader, and micro_batch= or collate= besides",
-            hint="the loader says both: its batch_size is what one worker computes at once, its collate_fn is used",
+            "ring.steps does not accept micro_batch or collate together with a DataLoader",
+            hint="remove these arguments: the loader's batch_size is the micro-batch size, and its collate_fn is used",
         )
     stream = _stream_of(data)
     if stream is not None:
@@ -50,18 +50,21 @@ def batches_of(
         )
     if isinstance(data, DataLoader):
         return batches_of_loader(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
-    course = SampleSchedule(length_of(data), _size(micro_batch), slots, epochs, seed)
-    return Batches(data, course if steps is None else course.of_steps(steps), collate)
+    schedule = SampleSchedule(length_of(data), _size(micro_batch), slots, epochs, seed)
+    return Batches(data, schedule if steps is None else schedule.of_steps(steps), collate)
 
 
 def _size(micro_batch: int | None) -> int:
     if micro_batch is None:
-        raise UsageError("ring.steps was not told how many samples a worker computes at once", hint="say micro_batch=…")
+        raise UsageError(
+            "ring.steps requires micro_batch when it is given a dataset",
+            hint="pass micro_batch=N, the number of samples in one forward pass",
+        )
     return micro_batch
 
 
 def _stream_of(data: Any) -> Any:
-    """What is gone through from its beginning, since its samples have no numbers; None if they have."""
+    """Return the dataset if it is an iterable without sample indices, and None if it is map-style."""
     dataset = data.dataset if isinstance(data, DataLoader) else data
     numbered = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if isinstance(dataset, IterableDataset) or (hasattr(dataset, "__iter__") and not numbered):
@@ -72,38 +75,40 @@ def _stream_of(data: Any) -> Any:
 def _draws(steps: int | None, slots: int, seed: int, *, other: bool) -> Draws:
     if steps is None:
         raise UsageError(
-            "ring.steps was given no dataset, and not told how many steps there are",
-            hint="ring.steps(None, steps=…, slots=…) is for scripts that draw their batches themselves",
+            "ring.steps requires the number of steps when it is given no dataset",
+            hint="use ring.steps(None, steps=…, slots=…) if the script generates its own batches",
         )
     if steps < 1:
-        raise UsageError(f"steps is {steps}, must be at least 1", hint="check steps")
+        raise UsageError(f"steps must be at least 1, got {steps}", hint="pass a positive number of steps to ring.steps")
     if other:
         raise UsageError(
-            "without a dataset there are no epochs, and no samples to cut or collate",
-            hint="ring.steps(None, steps=…, slots=…): each slot is one draw of the script's",
+            "ring.steps does not accept epochs, micro_batch or collate without a dataset",
+            hint="use ring.steps(None, steps=…, slots=…), where slots is the number of micro-batches per step",
         )
     return Draws(steps, slots, seed)
 
 
 def evaluated(data: Any, micro_batch: int | None, collate: Collate | None) -> tuple[Any, int, Collate | None]:
-    """Return the dataset, samples of a micro-batch, and the collate function.
+    """Return the dataset, the micro-batch size and the collate function for ``ring.evaluate``.
 
     Raises:
-        UsageError: a loader over a stream, or over whole batches; nobody said how large a micro-batch is.
+        UsageError: If the loader has an iterable dataset or no batching, or if a dataset is given without
+            ``micro_batch``.
     """
     if not isinstance(data, DataLoader):
         if micro_batch is None:
             raise UsageError(
-                "ring.evaluate was not told how many samples are measured at once", hint="say micro_batch=…"
+                "ring.evaluate requires micro_batch when it is given a dataset",
+                hint="pass micro_batch=N, the number of samples in one forward pass",
             )
         return data, micro_batch, collate
     if isinstance(data.dataset, IterableDataset) or data.batch_sampler is None:
         raise UnsupportedInRingMode(
-            "ring.evaluate was given a loader whose samples cannot be shared: a stream, or whole batches",
-            hint="give it a dataset with __len__ and __getitem__, or measure on every worker by yourself",
+            "ring.evaluate cannot split a loader that has an iterable dataset or batch_size=None",
+            hint="pass a dataset with __len__ and __getitem__, or run your own evaluation loop on every worker",
         )
     batches = batches_of_loader(data, slots=1, epochs=1, seed=0)
     dataset, drawn = data.dataset, batches.drawn(0)
     if drawn is not None:
         dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
-    return dataset, micro_batch or batches.course.micro_batch, collate or own_collate(data)
+    return dataset, micro_batch or batches.schedule.micro_batch, collate or own_collate(data)

@@ -1,4 +1,4 @@
-"""Micro-batches from a ``DataLoader`` over a map-style dataset, with its sampler, batch size and processes.
+"""Provides micro-batches from a map-style ``DataLoader``, using its sampler, batch size and worker processes.
 
 All workers must see the same order of samples, whenever they join. ``SamplerOrder`` therefore iterates over a copy of
 the sampler, with a seed that depends only on the epoch. Changes that the script makes to its sampler between epochs
@@ -37,27 +37,28 @@ from .prefetch import AHEAD, Key, LoaderFetch, Wanted
 from .random_generators import ReachableGenerators, preserve_rng, seed_all
 
 _KEPT = 2
-"""Epochs whose order is kept: the present one, and the one before for those that still come to its end."""
+"""Number of epochs whose order is cached: the current one, and the previous one for steps that are still in progress.
+"""
 
 
 _FEW = 8
 _ENDLESS = 4
-"""A sampler that does not tell its length, and gives more than so many times the dataset, has no end."""
+"""A sampler without a length is treated as infinite if it yields more than this multiple of the dataset's size."""
 
 
 class SamplerOrder:
-    """Micro-batches of each epoch, as lists of what a sampler gives; main thread, but for `known`.
+    """Groups the indices from a sampler into the micro-batches of each epoch. Only `known` is thread-safe.
 
     Args:
-        sampler: gives lists (`batch_sampler`) or single samples.
-        samples: in the dataset: of a sampler without end an epoch has as many.
-        size: samples of a micro-batch; None: the sampler gives lists.
-        drop_last: a last batch that is smaller is dropped.
-        seed: root of the random numbers.
-        seed_all: seeds the global generators.
+        sampler: A sampler that yields single indices, or a batch sampler that yields lists of them.
+        size: The micro-batch size, or None for a batch sampler.
+        samples: The size of the dataset. It is also the length of an epoch if the sampler is infinite.
+        drop_last: Whether to drop an incomplete last batch.
+        seed: The seed from which the seed of each epoch is derived.
+        seed_all: A function that seeds the global generators.
 
     Raises:
-        UsageError: the first epoch is empty.
+        UsageError: If the first epoch is empty.
     """
 
     def __init__(
@@ -75,62 +76,69 @@ class SamplerOrder:
         self._epochs: dict[int, Drawn] = {}
         self._count = 0
         self._samples, self._batch = samples, size or 1
-        self._going: tuple[int, list[Iterator[Any]]] = (-1, [])
-        self.endless = not _has_length(sampler) and self._goes_on()  # the sampler has no end
+        self._iterators: tuple[int, list[Iterator[Any]]] = (-1, [])
+        self.endless = not _has_length(sampler) and self._is_infinite()  # Whether the sampler is infinite.
         self._count = len(self.draw(0).batches)
         if not self._count:
-            raise UsageError(f"{type(sampler).__name__} gives no sample", hint="check its length, and drop_last")
+            raise UsageError(
+                f"{type(sampler).__name__} yields no samples", hint="check the length of the sampler and drop_last"
+            )
 
     @property
     def count(self) -> int:
-        """Micro-batches of each epoch."""
+        """The number of micro-batches in each epoch."""
         return self._count
 
     def known(self, epoch: int) -> Drawn | None:
-        """The order of an epoch, if it was drawn (any thread)."""
+        """Return the cached sample order of an epoch, or None if it is not cached. Thread-safe."""
         return self._epochs.get(epoch)
 
     def draw(self, epoch: int) -> Drawn:
-        """The order of an epoch.
+        """Return the sample order of an epoch, running the sampler if necessary.
 
         Raises:
-            UsageError: an epoch has fewer samples than the first one has micro-batches.
+            UsageError: If the epoch has fewer samples than the first epoch has micro-batches.
         """
         known = self._epochs.get(epoch)
         if known is not None:
             return known
-        # torch's own has a generator for itself
+        # DistributedSampler has its own generator, so it leaves the global ones unchanged.
         with nullcontext() if type(self._sampler) is DistributedSampler and self._size else preserve_rng():
-            batches = self._stretch(epoch) if self.endless else self._batches(epoch)
+            batches = self._next_epoch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
                 batches = fit(batches, self._count)
             except ValueError as error:
                 raise UnsupportedInRingMode(
-                    f"{type(self._sampler).__name__} gives another epoch than the first one: {error}",
-                    hint="a run has as many steps in each epoch",
+                    f"{type(self._sampler).__name__} yields an epoch that does not match the length of the first "
+                    f"one: {error}",
+                    hint="all epochs of a run must have the same number of steps",
                 ) from error
         drawn = _known(batches)
         self._epochs = {e: d for e, d in self._epochs.items() if abs(e - epoch) < _KEPT} | {epoch: drawn}
         return drawn
 
     def _batches(self, epoch: int) -> list[Batch]:
-        mine = _copy(self._sampler)
-        shared = _with_ranks(mine)
+        sampler_copy = _copy(self._sampler)
+        shared = _with_ranks(sampler_copy)
         if shared is None:
-            return self._gone_through(_in_epoch(mine, epoch), epoch)
-        if shared is mine and self._size is not None and type(mine).__iter__ is DistributedSampler.__iter__:
-            return self._distributed(_in_epoch(mine, epoch))
+            return self._iterate(_in_epoch(sampler_copy, epoch), epoch)
+        if (
+            shared is sampler_copy
+            and self._size is not None
+            and type(sampler_copy).__iter__ is DistributedSampler.__iter__
+        ):
+            return self._distributed(_in_epoch(sampler_copy, epoch))
         each = []
         for rank in range(shared.num_replicas):
-            one = _copy(mine)
-            (one if shared is mine else one.sampler).rank = rank
+            one = _copy(sampler_copy)
+            (one if shared is sampler_copy else one.sampler).rank = rank
             _in_epoch(one, epoch)  # The rank is set first, because some samplers select their shard in set_epoch.
-            each.append(self._gone_through(one, epoch))
+            each.append(self._iterate(one, epoch))
         self._check_ranks(each)
         return interleave(each)
 
-    def _goes_on(self) -> bool:
+    def _is_infinite(self) -> bool:
         most = _ENDLESS * self._samples + 1000
         with preserve_rng():
             self._seed_all(0)
@@ -139,44 +147,44 @@ class SamplerOrder:
                 self._batch = max(1, len(next(given, ())))
             return sum(1 for _ in given) >= most - 1
 
-    def _stretch(self, epoch: int) -> list[Batch]:
-        """The next samples of samplers without end, one for each process; from the beginning if others came before."""
-        if self._going[0] != epoch:
-            mine = _copy(self._sampler)
-            each = [_copy(mine) for _ in range(mine.num_replicas if _has_ranks(mine) else 1)]
+    def _next_epoch(self, epoch: int) -> list[Batch]:
+        """Take one epoch of batches from an infinite sampler, first skipping earlier epochs if necessary."""
+        if self._iterators[0] != epoch:
+            sampler_copy = _copy(self._sampler)
+            each = [_copy(sampler_copy) for _ in range(sampler_copy.num_replicas if _has_ranks(sampler_copy) else 1)]
             for rank, one in enumerate(each):
                 if len(each) > 1:
                     one.rank = rank
-            self._going = 0, [iter(one) for one in each]
+            self._iterators = 0, [iter(one) for one in each]
             for earlier in range(epoch):
-                self._stretch(earlier)
-        batches = -(-self._samples // (self._batch * len(self._going[1])))
+                self._next_epoch(earlier)
+        batches = -(-self._samples // (self._batch * len(self._iterators[1])))
         count = batches * (self._size or 1)
         found = []
-        for iterator in self._going[1]:
+        for iterator in self._iterators[1]:
             self._seed_for(epoch)
             taken = list(itertools.islice(iterator, count))
             found.append([list(batch) for batch in taken] if self._size is None else cut(taken, self._batch))
-        self._going = epoch + 1, self._going[1]
+        self._iterators = epoch + 1, self._iterators[1]
         self._check_ranks(found)
         return interleave(found)
 
     def _check_ranks(self, each: list[list[Batch]]) -> None:
-        """Raises UsageError: the copies were given other ranks in vain; all would train on one process's samples."""
+        """Raise an error if the sampler ignores its ``rank``, since training would then use only one rank's samples."""
         if len(each) < 2 or self._count:
             return
         first, *others = (list(itertools.chain.from_iterable(one)) for one in (each[0], each[1], each[-1]))
         if all(repr(one) == repr(first) for one in others):
-            in_vain = len(first) > 1
-        else:  # one share, which the rank only shuffles
+            ignores_rank = len(first) > 1
+        else:  # Detect a sampler that has a fixed shard, and uses the rank only to shuffle it.
             share = set(map(repr, first))
-            in_vain = _FEW < len(share) == len(first) < self._samples
-            in_vain = in_vain and all(set(map(repr, one)) == share for one in others)
-        if in_vain:
+            ignores_rank = _FEW < len(share) == len(first) < self._samples
+            ignores_rank = ignores_rank and all(set(map(repr, one)) == share for one in others)
+        if ignores_rank:
             raise UnsupportedInRingMode(
-                f"{type(self._sampler).__name__} gives the same samples whatever its rank is set to: it has taken its "
-                "share when it was made, and a worker computes the batches of several processes",
-                hint="let __iter__ take the share, by self.rank and self.num_replicas, as DistributedSampler does. "
+                f"{type(self._sampler).__name__} yields the same samples for every value of its rank attribute. "
+                "It selects its shard in the constructor, but a ring worker computes the batches of several ranks",
+                hint="select the shard in __iter__ from self.rank and self.num_replicas, as DistributedSampler does. "
                 "If the ranks have the same samples on purpose, create the sampler with num_replicas=1 and rank=0",
             )
 
@@ -185,14 +193,14 @@ class SamplerOrder:
         self._seed_all(seed)
         return seed
 
-    def _gone_through(self, sampler: Any, epoch: int) -> list[Batch]:
+    def _iterate(self, sampler: Any, epoch: int) -> list[Batch]:
         ReachableGenerators(sampler=sampler).seed(self._seed_for(epoch))
         if self._size is None:
             return [list(batch) for batch in sampler]
         return cut(list(sampler), self._size, drop_last=self._drop_last)
 
     def _distributed(self, sampler: DistributedSampler[Any]) -> list[Batch]:
-        """All processes' samples at once: that of one process is each n-th of them."""
+        """Draw the samples of all ranks in one pass. Each rank's samples are a strided slice of the result."""
         ranks, samples = sampler.num_replicas, len(sampler.dataset)  # type: ignore[arg-type]
         sampler.num_replicas, sampler.rank, sampler.num_samples = 1, 0, sampler.total_size
         assert self._size is not None
@@ -203,8 +211,8 @@ class SamplerOrder:
 def _sampler_order(
     batch_sampler: Any, sampler: Any, samples: int, *, seed: int, seed_all: Callable[[int], None]
 ) -> tuple[SamplerOrder, int]:
-    """The order of a loader with these samplers, over so many samples, and those of a full micro-batch."""
-    if batch_sampler is None:  # the dataset gives whole batches
+    """Return the `SamplerOrder` for a loader's samplers, and the size of a full micro-batch."""
+    if batch_sampler is None:  # Each item of the dataset is a whole batch.
         return SamplerOrder(sampler, 1, samples, drop_last=False, seed=seed, seed_all=seed_all), 1
     if type(batch_sampler) is BatchSampler:
         size, drop_last = batch_sampler.batch_size, batch_sampler.drop_last
@@ -239,11 +247,12 @@ def _has_ranks(sampler: Any) -> bool:
 def _known(batches: list[Batch]) -> Drawn:
     flat = list(itertools.chain.from_iterable(batches))
     sizes = np.fromiter(map(len, batches), np.int64, len(batches)).tobytes()
-    with suppress(ValueError, TypeError, OverflowError):  # samples with names, or (sample, size) pairs
+    # The sampler may yield names or (index, size) pairs instead of integers.
+    with suppress(ValueError, TypeError, OverflowError):
         ids = np.array(flat)
         if ids.ndim == 1 and ids.dtype.kind in "iu":
             ids = ids.astype(np.int64)
-            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` takes ten times as long
+            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` is ten times slower.
             return Drawn(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct)
     digest = content_digest.digest(flat)
     try:
@@ -254,12 +263,12 @@ def _known(batches: list[Batch]) -> Drawn:
 
 
 def _copy(sampler: Any) -> Any:
-    """One that can be gone through without a trace in the script's own; they share the dataset."""
-    if type(sampler) is DistributedSampler:  # numbers, and the dataset
+    """Copy a sampler so that iterating over it leaves the original unchanged. The copy shares the dataset."""
+    if type(sampler) is DistributedSampler:  # It holds only numbers and the dataset.
         return copy.copy(sampler)
     memo: dict[int, Any] = {}
     todo, looked = [sampler], 0
-    while todo and looked < 16:  # samplers hold samplers, and each may hold a dataset
+    while todo and looked < 16:  # Samplers can be nested, and each of them may hold a dataset.
         one, looked = todo.pop(), looked + 1
         for value in vars(one).values() if hasattr(one, "__dict__") else ():
             if isinstance(value, torch.utils.data.Sampler) or callable(getattr(value, "set_epoch", None)):
@@ -270,22 +279,22 @@ def _copy(sampler: Any) -> Any:
                 memo[id(value)] = value
     try:
         return copy.deepcopy(sampler, memo)
-    except Exception:  # noqa: BLE001 - it holds a file, say: then it is gone through itself
+    except Exception:  # noqa: BLE001 - a sampler that holds an open file, for example, has no deep copy
         return copy.copy(sampler)
 
 
 class LoaderBatches(Batches):
-    """Micro-batches of a loader.
+    """Provides the micro-batches of a ``DataLoader``.
 
     Args:
-        loader: the script's.
-        course: how many micro-batches there are, and where they belong.
-        order: the order, where a sampler draws it.
+        loader: The script's data loader.
+        schedule: The schedule that assigns samples to the micro-batches of each step.
+        order: The sample order if a custom sampler determines it, and None otherwise.
     """
 
-    def __init__(self, loader: DataLoader[Any], course: SampleSchedule, order: SamplerOrder | None) -> None:
+    def __init__(self, loader: DataLoader[Any], schedule: SampleSchedule, order: SamplerOrder | None) -> None:
         collate = own_collate(loader)
-        super().__init__(loader.dataset, course, collate)
+        super().__init__(loader.dataset, schedule, collate)
         self.order = order
         self.first_order = order.draw(0).digest if order is not None else 0
         self._named: tuple[Drawn | None, tuple[int, int], tuple[int, ...]] = None, (-1, -1), ()
@@ -295,21 +304,24 @@ class LoaderBatches(Batches):
         )
 
     def close(self) -> None:
-        """End the loader's processes."""
+        """Stop the loader's worker processes."""
         self._load.close()
 
     def count(self, step: int) -> int:
-        """Samples of a step."""
+        """Return the number of samples in the global batch of ``step``."""
         if self.order is None:
             return super().count(step)
-        return sum(map(len, self._drawn(step).batches[slice(*self.course.span(step))]))
+        return sum(map(len, self._drawn(step).batches[slice(*self.schedule.span(step))]))
 
     def drawn(self, step: int, /) -> Drawn | None:
-        """The order of the step's epoch, if a sampler draws it and has done so (any thread)."""
-        return None if self.order is None else self.order.known(self.course.epoch_of(step))
+        """Return the sample order of the step's epoch, if a sampler has already produced it. Thread-safe."""
+        return None if self.order is None else self.order.known(self.schedule.epoch_of(step))
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Numbers of a slot's samples; what a sampler names otherwise, is known by its place in the epoch."""
+        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
+
+        If the sampler yields keys that are not integers, their positions in the epoch are returned instead.
+        """
         if self.order is None:
             return super().samples(step, slot)
         drawn, known = self.drawn(step), self._named
@@ -318,47 +330,50 @@ class LoaderBatches(Batches):
         return known[2]
 
     def _names(self, drawn: Drawn | None, step: int, slot: int) -> tuple[int, ...]:
-        first, end = self.course.span(step)
+        first, end = self.schedule.span(step)
         if drawn is None or not first <= first + slot < end:
             return ()
         batch = drawn.batches[first + slot]
         with suppress(TypeError):
             return tuple(map(operator.index, batch))
-        begin = sum(map(len, drawn.batches[: first + slot]))
-        return tuple(range(begin, begin + len(batch)))
+        start = sum(map(len, drawn.batches[: first + slot]))
+        return tuple(range(start, start + len(batch)))
 
     def fetch(self, step: int, slot: int) -> Any:
-        """Return the batch of a slot, and seed for what the script does with it."""
-        self._got = self._load((self.course.epoch_of(step), step, slot))
-        self.seed_all(slot_seed(self.course.seed, step, slot) ^ 1)
+        """Load micro-batch ``slot`` of ``step``, and seed the random number generators for its forward pass."""
+        self._got = self._load((self.schedule.epoch_of(step), step, slot))
+        self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
         return self._got.batch
 
     def begin(self, step: int) -> None:
-        """Seed for what the script does before the micro-batches of a step; a sampler draws a new epoch's order."""
+        """Run the sampler if ``step`` starts a new epoch, and seed the random number generators for the step."""
         if self.order is not None:
             self._drawn(step)
         super().begin(step)
 
     def _drawn(self, step: int) -> Drawn:
         assert self.order is not None
-        return self.order.draw(self.course.epoch_of(step))
+        return self.order.draw(self.schedule.epoch_of(step))
 
     def _wanted(self, key: Key) -> Wanted:
         _, step, slot = key
-        seed = slot_seed(self.course.seed, step, slot)
+        seed = slot_seed(self.schedule.seed, step, slot)
         if self.order is None:
-            return Wanted(key, seed, self.course.slot_samples(step, slot).tolist())
-        return Wanted(key, seed, self._drawn(step).batches[self.course.span(step)[0] + slot])
+            return Wanted(key, seed, self.schedule.slot_samples(step, slot).tolist())
+        return Wanted(key, seed, self._drawn(step).batches[self.schedule.span(step)[0] + slot])
 
     def _ahead(self, key: Key) -> Iterator[Key]:
-        """This worker's slots from one on, to the end of the epoch: a script may change its data there."""
+        """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
+
+        Prefetching stops at the end of the epoch, because a script may change its dataset between epochs.
+        """
         epoch, now, _ = key
-        for step in range(now, min(now + AHEAD, (epoch + 1) * self.course.steps_an_epoch)):
+        for step in range(now, min(now + AHEAD, (epoch + 1) * self.schedule.steps_per_epoch)):
             yield from (one for slot in self.owned(step) if (one := (epoch, step, slot)) > key)
 
 
 class _Fetch:
-    """Fetches a micro-batch under its own random numbers, in whatever process."""
+    """Loads one micro-batch with its own random seed, in the training process or in a data loader process."""
 
     def __init__(self, dataset: Any, convert: Any, collate: Any, whole: bool) -> None:
         self._dataset, self._convert = dataset, convert
@@ -369,7 +384,7 @@ class _Fetch:
     def __call__(self, wanted: Wanted) -> Fetched:
         seed_all(wanted.seed)
         self._own.seed(wanted.seed)
-        if self._fetch is None:  # the dataset gives whole batches
+        if self._fetch is None:  # Each item of the dataset is a whole batch.
             found = Fetched(self._convert(self._dataset[wanted.items[0]]), 1)
         else:
             found = self._fetch(wanted.items)
@@ -382,10 +397,12 @@ class _Fetch:
 def batches_of_loader(
     loader: DataLoader[Any], *, slots: int, epochs: int, seed: int, steps: int | None = None
 ) -> LoaderBatches:
-    """Micro-batches of a loader, in so many slots a step; over so many epochs, or `steps`.
+    """Return a loader's micro-batches, grouped into steps of ``slots`` micro-batches each.
+
+    The run lasts ``steps`` steps if that is given, and ``epochs`` epochs otherwise.
 
     Raises:
-        UsageError: there is no sample, or a number is below 1.
+        UsageError: If the loader has no samples, or if a count is less than 1.
     """
     samples = length_of(loader.dataset)
     generator = loader.generator or getattr(loader.sampler, "generator", None)
@@ -393,23 +410,24 @@ def batches_of_loader(
         seed = generator.initial_seed() & 0x7FFFFFFFFFFFFFFF
     stock = type(loader.batch_sampler) is BatchSampler and loader.batch_sampler.sampler is loader.sampler
     size, sampler = loader.batch_size, loader.sampler
-    if stock and size is not None and _each_once(sampler, samples):  # no table is needed for that
+    # This order can be computed without storing a list of indices.
+    if stock and size is not None and _each_once(sampler, samples):
         order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
         left_out = samples % size if loader.drop_last else 0
-        course = SampleSchedule(samples, size, slots, epochs, seed, order=order, left_out=left_out)
-        return LoaderBatches(loader, course if steps is None else course.of_steps(steps), None)
+        schedule = SampleSchedule(samples, size, slots, epochs, seed, order=order, left_out=left_out)
+        return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), None)
     drawn, size = _sampler_order(loader.batch_sampler, sampler, samples, seed=seed, seed_all=seed_all)
     if drawn.endless and steps is None:
         raise UsageError(
-            f"{type(sampler).__name__} gives samples without end",
-            hint="say how long to train: ring.steps(loader, steps=…)",
+            f"{type(sampler).__name__} is infinite",
+            hint="specify the length of the run: ring.steps(loader, steps=…)",
         )
-    course = SampleSchedule(samples, size, slots, epochs, seed, order="drawn", batches=drawn.count)
-    return LoaderBatches(loader, course if steps is None else course.of_steps(steps), drawn)
+    schedule = SampleSchedule(samples, size, slots, epochs, seed, order="drawn", batches=drawn.count)
+    return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), drawn)
 
 
 def own_collate(loader: DataLoader[Any]) -> Collate | None:
-    """The collate function that the script has given, None for torch's own."""
+    """Return the loader's collate function, or None if it is torch's default."""
     return None if loader.collate_fn is default_collate else loader.collate_fn
 
 

@@ -1,8 +1,8 @@
-"""Micro-batches fetched by a loader's own processes, ahead of the script: those that this worker will most likely have.
+"""Prefetches the micro-batches that this worker is expected to compute, using a ``DataLoader``'s worker processes.
 
-torch's loader does it: it is given the slots that are wanted in place of a sampler. What the plan takes away meanwhile
-is thrown away when it arrives, what it adds is fetched at once. Each micro-batch is fetched under random numbers that
-belong to its slot, so it does not matter in which process, nor whether it was fetched before.
+A second ``DataLoader`` does the work, with a sampler that yields the requested slots. If the slot assignment changes,
+batches that are no longer needed are discarded, and newly assigned ones are fetched next. Each micro-batch is fetched
+with the seed of its slot, so its content does not depend on the process that fetches it or on earlier fetches.
 """
 
 from __future__ import annotations
@@ -33,41 +33,44 @@ from .batches import Fetched
 
 _log = log.get("loader")
 AHEAD = 64
-"""Steps that are looked at for slots to be fetched ahead."""
-_OFTEN = 5
+"""Maximum number of steps for which micro-batches are prefetched."""
+_WARN_AFTER_CHANGES = 5
 _ExceptionWrapper = _torch_compat.exception_wrapper()
-_BY_VALUE = 32 << 10  # bytes: half of a pipe
-_DEEPEST = 3
-_MOST = 500
+_BY_VALUE = 32 << 10  # Size in bytes up to which a tensor is sent by value: half of a pipe's buffer.
+_MAX_DEPTH = 3
+_MAX_OBJECTS = 500
 _SMALL = 1 << 16
-"""Bytes of an array that are looked at; of a larger one nothing tells that it was changed in place."""
+"""Maximum size in bytes of an array that is hashed. In-place changes to larger arrays are not detected."""
 _PLAIN = (type(None), bool, int, float, complex, str, bytes)
 # Through a function or a method, the walk would reach objects that change in every step, such as a Trainer.
 _OPAQUE = (*_PLAIN, torch.Tensor, np.ndarray, ModuleType, type, FunctionType, MethodType, functools.partial)
-_begin: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
-"""As torch has it: the script's own loaders may be watched."""
+_original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
+"""The original ``DataLoader.__iter__``, without the wrapper that observes the script's own loaders."""
 Key = tuple[int, int, int]
-"""Epoch, step and slot."""
+"""Identifies a micro-batch as (epoch, step, slot)."""
 _NOTHING = (-1, -1, -1)
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """A micro-batch to be fetched."""
+    """A request to fetch one micro-batch."""
 
     key: Key
     seed: int = 0
-    items: Any = None  # as the sampler gives them, or where they are in a stream
+    items: Any = None  # The indices from the sampler, or a position in a stream.
 
 
 class LoaderFetch:
-    """Fetches with the processes, prefetching and pinned memory of a script's loader; main thread.
+    """Prefetches micro-batches with the ``num_workers``, ``prefetch_factor`` and ``pin_memory`` of a ``DataLoader``.
+
+    This class is not thread-safe.
 
     Args:
-        loader: the script's.
-        fetch: a micro-batch from what the sampler gave, under a seed.
-        wanted: what is to be fetched.
-        ahead: what this worker will have from a key on, as far as is known.
-        home: the process that is to fetch a key, modulo their number; any by default.
+        loader: The script's data loader.
+        fetch: Loads the micro-batch for a request.
+        wanted: Builds the request for a key.
+        ahead: Yields the keys that this worker is expected to need after a given key.
+        home: Returns the index of the loader process that must fetch a key, modulo the number of processes. By default,
+            any process may fetch it.
     """
 
     def __init__(
@@ -84,8 +87,8 @@ class LoaderFetch:
         self._renews = loader.num_workers > 0 and not loader.persistent_workers
         self._at: Key = (0, 0, 0)
         self._urgent: list[Key] = []
-        self._asked: set[Key] = set()
-        self._here: dict[Key, Any] = {}  # Each value is a `Fetched` or a wrapped exception.
+        self._requested: set[Key] = set()
+        self._prefetched: dict[Key, Any] = {}  # Each value is a `Fetched` or a wrapped exception.
         self._iterator: Iterator[Any] | None = None
         self._marks: object = None
         self._epoch = -1
@@ -97,7 +100,7 @@ class LoaderFetch:
                 "prefetch_factor": loader.prefetch_factor,
                 "persistent_workers": True,
                 "timeout": loader.timeout,
-                # a stream is prepared lane by lane
+                # For a stream, `worker_init_fn` is called separately for each partition.
                 "worker_init_fn": ProcessInit(os.getpid(), loader, None if home is not None else loader.worker_init_fn),
                 "multiprocessing_context": loader.multiprocessing_context,
             }
@@ -105,90 +108,93 @@ class LoaderFetch:
             _Slots(fetch),
             batch_size=None,
             sampler=_Requests(self),
-            collate_fn=_as_it_is,
+            collate_fn=_identity,
             pin_memory=loader.pin_memory and torch.accelerator.is_available(),
-            generator=torch.Generator().manual_seed(0),  # not the script's, nor the global one
+            generator=torch.Generator().manual_seed(0),  # Leave the script's generator and the global one unchanged.
             **processes,
         )
 
     def __call__(self, key: Key) -> Fetched:
-        """Return the micro-batch of (epoch, step, slot); raises what fetching it has raised."""
+        """Return the micro-batch identified by ``key``, or re-raise the exception that occurred while loading it."""
         if not self._loader.num_workers and not self._loader.pin_memory:
-            return self._fetch(self._wanted(key))  # torch's loader would do no more, and takes its time for it
-        self._look(key[0])
+            return self._fetch(self._wanted(key))  # A DataLoader would only add overhead here.
+        self._restart_if_changed(key[0])
         self._at = key
-        self._here = {k: v for k, v in self._here.items() if k[0] == key[0] and k[1] >= key[1]}
-        while key not in self._here:
-            if key not in self._asked and key not in self._urgent:
+        self._prefetched = {k: v for k, v in self._prefetched.items() if k[0] == key[0] and k[1] >= key[1]}
+        while key not in self._prefetched:
+            if key not in self._requested and key not in self._urgent:
                 self._urgent.append(key)
             if self._iterator is None:
-                self._iterator = self._begun()
+                self._iterator = self._start_iterator()
             try:
                 number, *found = next(self._iterator)
-            except StopIteration:  # nothing was on its way
-                self._iterator = self._begun()
+            except StopIteration:  # No request was in flight.
+                self._iterator = self._start_iterator()
                 continue
             except Exception:
-                self._asked.discard(key)
+                self._requested.discard(key)
                 raise
-            self._asked.discard(tuple(number))
-            self._here[tuple(number)] = found[0] if isinstance(found[0], _ExceptionWrapper) else Fetched(*found)
-        fetched = self._here.pop(key)
+            self._requested.discard(tuple(number))
+            self._prefetched[tuple(number)] = found[0] if isinstance(found[0], _ExceptionWrapper) else Fetched(*found)
+        fetched = self._prefetched.pop(key)
         if isinstance(fetched, Fetched):
             return fetched
         fetched.reraise()
-        raise AssertionError("it was raised")
+        raise AssertionError("reraise() must not return")
 
-    def _begun(self) -> Iterator[Any]:
+    def _start_iterator(self) -> Iterator[Any]:
         self._sent = 0
-        return _begin(self._loader)
+        return _original_iter(self._loader)
 
     def close(self) -> None:
-        """End the processes; what they have fetched is forgotten."""
+        """Stop the loader processes and discard the prefetched batches."""
         iterator, self._iterator = self._iterator, None
         _torch_compat.stop_loader_processes(self._loader, iterator)
         self._urgent.clear()
-        self._asked.clear()
-        self._here.clear()
+        self._requested.clear()
+        self._prefetched.clear()
 
-    def _look(self, epoch: int) -> None:
-        """The processes have a dataset of their own: they are begun anew when the script has changed its one."""
+    def _restart_if_changed(self, epoch: int) -> None:
+        """Restart the loader processes if the script has changed its dataset, because they hold their own copies."""
         if not self._loader.num_workers:
             return
         now = _dataset_marks(self._roots)
         if now != self._marks and self._marks is not None:
             self._changes += 1
-            if self._changes == _OFTEN:
-                _log.warning("the script keeps changing its dataset, and loader processes begin anew each time")
+            if self._changes == _WARN_AFTER_CHANGES:
+                _log.warning(
+                    "the script changes its dataset frequently, and each change restarts the data loader processes"
+                )
         if now != self._marks or (self._renews and epoch != self._epoch):
             self.close()
         self._marks, self._epoch = now, epoch
 
     def next_wanted(self) -> Wanted:
-        """What a process is to fetch next.
+        """Return the next micro-batch request to send to a data loader process.
 
         Raises:
-            StopIteration: nothing is known to be wanted.
+            StopIteration: If there is currently no micro-batch to prefetch.
         """
         processes = self._loader.num_workers
-        turn, self._sent = self._sent, self._sent + 1  # they get what is wanted in turn
+        # The DataLoader distributes requests to its processes round-robin.
+        turn, self._sent = self._sent, self._sent + 1
         ahead = (key for key in self._ahead(self._at) if processes)
         others = False
         for key in itertools.chain(self._urgent, ahead):
-            if key in self._asked or key in self._here:
+            if key in self._requested or key in self._prefetched:
                 continue
             if self._home is None or not processes or (self._home(key) - turn) % processes == 0:
                 self._urgent = [one for one in self._urgent if one != key]
-                self._asked.add(key)
+                self._requested.add(key)
                 return self._wanted(key)
             others = True
         if others:
-            return Wanted(_NOTHING)  # it is another one's turn
+            return Wanted(_NOTHING)  # The pending requests belong to other processes.
         raise StopIteration
 
 
 class _Requests:
-    """In place of a sampler; it may have more after it had none."""
+    """The sampler of the prefetching loader. It can yield more requests after it has raised ``StopIteration``."""
 
     def __init__(self, fetch: LoaderFetch) -> None:
         self._fetch = fetch
@@ -201,7 +207,10 @@ class _Requests:
 
 
 class _Slots(Dataset[Any]):
-    """In place of the dataset: an item is a micro-batch, or what fetching it has raised: perhaps nobody wants it."""
+    """The dataset of the prefetching loader. Each item is a micro-batch.
+
+    Exceptions are returned instead of raised, because the worker may never need a prefetched batch.
+    """
 
     def __init__(self, fetch: Callable[[Wanted], Fetched]) -> None:
         self._fetch = fetch
@@ -216,31 +225,34 @@ class _Slots(Dataset[Any]):
             if info is None:
                 raise
             return wanted.key, _ExceptionWrapper(where=f"in loader process {info.id}")
-        return wanted.key, found.batch, found.size, found.doubt, found.about
+        return wanted.key, found.batch, found.size, found.size_warning, found.about
 
 
 class ProcessInit:
-    """A loader process begins: it ends with the worker, and finds the script's dataset where torch puts it."""
+    """The ``worker_init_fn`` of the data loader processes that prefetch micro-batches.
+
+    It makes each process exit with its parent, and sets ``get_worker_info().dataset`` to the script's dataset.
+    """
 
     def __init__(self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None) -> None:
         self._worker, self._dataset, self._own = worker, loader.dataset, own
 
     def __call__(self, number: int) -> None:
-        """As a loader's `worker_init_fn`."""
-        if os.getppid() == self._worker:  # else a forkserver's
+        """Initialize a data loader process, and then call the script's own ``worker_init_fn``, if any."""
+        if os.getppid() == self._worker:  # Otherwise the parent is a forkserver.
             die_with_parent(self._worker)
-            # a platform may send it to all processes: the worker needs its micro-batches until it has left
+            # A scheduler may send SIGTERM to all processes, but the worker needs micro-batches until it has left.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
         info = get_worker_info()
         if info is not None:
             ForkingPickler.register(torch.UntypedStorage, _sent)
-            object.__setattr__(info, "dataset", self._dataset)  # it is frozen
+            object.__setattr__(info, "dataset", self._dataset)  # WorkerInfo is frozen.
         if self._own is not None:
             self._own(number)
 
 
 def _sent(storage: torch.UntypedStorage) -> Any:
-    """Labels and tokens go through the pipe: for shared memory torch makes a connection for each tensor."""
+    """Pickle small CPU storages by value, because torch opens a connection for each tensor in shared memory."""
     if storage.device.type != "cpu" or not 0 < storage.nbytes() <= _BY_VALUE:
         return reduce_storage(storage)
     return _received, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
@@ -252,30 +264,33 @@ def _received(data: bytes) -> torch.UntypedStorage:
     return storage
 
 
-def _as_it_is(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
-class _Same:
-    """Equal to that of the same object alone; it keeps the object, so that no other one can take its place."""
+class _ByIdentity:
+    """A wrapper that compares an object by identity, and keeps it alive so that its address cannot be reused."""
 
     def __init__(self, value: object) -> None:
         self._value = value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and other._value is self._value
+        return isinstance(other, _ByIdentity) and other._value is self._value
 
     __hash__ = None  # type: ignore[assignment]
 
 
 def _dataset_marks(roots: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return marks of what hangs on objects: numbers and text by value, tensors by version, the rest by identity."""
+    """Return a summary of the objects reachable from ``roots`` that changes when one of them is modified.
+
+    Numbers and strings are recorded by value, tensors by version counter, and other objects by identity.
+    """
     found: list[object] = []
-    for _, _, value in walk(roots, _DEEPEST, lambda one: not isinstance(one, _OPAQUE), _MOST):
+    for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not isinstance(one, _OPAQUE), _MAX_OBJECTS):
         if isinstance(value, _PLAIN):
             found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
             continue
-        found.append(_Same(value))
+        found.append(_ByIdentity(value))
         match value:
             case torch.Tensor():
                 found.append(_torch_compat.tensor_version(value))

@@ -1,4 +1,4 @@
-"""Seeds random generators, so that no random number depends on which worker computes a slot.
+"""Seeds random number generators, so that results do not depend on which worker computes a micro-batch.
 
 The global generators of torch, NumPy and ``random`` are always reseeded. Another generator is reseeded only if the
 script has handed it to reknit: it is reachable from the dataset, the sampler or the collate function, it is an
@@ -51,7 +51,7 @@ def _seeds_devices() -> Callable[[int], object] | None:
 
 @contextmanager
 def preserve_rng() -> Iterator[None]:
-    """Restore the global generators of torch, NumPy and ``random`` at the end of the block."""
+    """Restore the global RNG states of torch, NumPy and ``random`` when the context exits."""
     states = torch.get_rng_state(), np.random.get_state(), random.getstate()
     try:
         yield
@@ -62,7 +62,7 @@ def preserve_rng() -> Iterator[None]:
 
 
 class ReachableGenerators:
-    """The generators that are reachable from the given objects, such as a dataset and a collate function."""
+    """Finds and seeds the random number generators that objects such as a dataset or collate function refer to."""
 
     def __init__(self, **roots: Any) -> None:
         self._roots = roots
@@ -70,18 +70,18 @@ class ReachableGenerators:
 
     @property
     def generators(self) -> list[Any]:
-        """The generators, in a deterministic order."""
+        """The random number generators that were found in the given objects, in a deterministic order."""
         if self._found is None:
             self._found = find(self._roots)
         return self._found
 
     def seed(self, seed: int) -> None:
-        """Give each generator a different seed that is derived from ``seed``."""
+        """Give each random number generator a different seed that is derived from ``seed``."""
         for offset, generator in enumerate(self.generators):
             _seed(generator, (seed + offset) & 0x7FFFFFFFFFFFFFFF)
 
     def refresh(self) -> None:
-        """Search again at the next use. A dataset can create its generator when it loads its first sample."""
+        """Clear the cached list of random number generators, because a dataset may create one on its first access."""
         self._found = None
 
 
@@ -107,28 +107,28 @@ def declared(
 
 
 def seed_each(generators: Iterable[tuple[str, Any]], seed: int) -> None:
-    """Give each generator a seed that is derived from ``seed`` and from its key."""
+    """Seed each random number generator with a value derived from ``seed`` and the generator's name."""
     for key, generator in generators:
         _seed(generator, xxhash.xxh3_64_intdigest(key.encode(), seed=seed) >> 1)
 
 
 def find(roots: Mapping[str, Any]) -> list[Any]:
-    """Return the generators that are at most four attributes or items away from one of the roots."""
+    """Return the random number generators that are nested at most four levels deep in the objects in ``roots``."""
     return [value for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not kind_of(one)) if is_seedable(value)]
 
 
 def kind_of(value: Any) -> str:
-    """Return the name of a generator's type, or an empty string if the value is not a generator."""
+    """Return the type name of a random number generator, or an empty string for any other value."""
     return next((name for kind, name in _KINDS.items() if isinstance(value, kind)), "")
 
 
 def is_seedable(value: Any) -> bool:
-    """Return whether the value is a generator whose output is determined by a seed."""
+    """Return whether ``value`` is a random number generator whose output is determined by a seed."""
     return bool(kind_of(value)) and not isinstance(value, random.SystemRandom)
 
 
 def state_digest(generator: Any) -> int:
-    """Return a digest that changes when a number is drawn from the generator."""
+    """Return a hash of a random number generator's state."""
     match generator:
         case np.random.Generator():
             state = repr(generator.bit_generator.state).encode()

@@ -43,30 +43,33 @@ from .prefetch import AHEAD, Key, LoaderFetch, Wanted
 from .random_generators import ReachableGenerators, seed_all
 
 _STATE_BYTES = 1 << 16
-"""What a stream's state may take in the control piece; one with a larger state is read anew where it is taken over."""
-_BACK = 4
-"""Steps whose samples are kept, should a slot be computed once more."""
+"""Maximum size in bytes of the iterable dataset state that workers exchange.
+
+If the state is larger, a worker that takes over a dataset partition rereads it from the start.
+"""
+_KEPT_STEPS = 4
+"""Number of past steps whose samples stay buffered in case a micro-batch has to be recomputed."""
 Opened = tuple[Iterator[Any], Callable[[], Any] | None]
-"""The samples, and what tells the stream's state between two of them, if it has any."""
+"""An iterator over dataset samples, and the function that returns its ``state_dict()``, if it has one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Mark:
-    """A place at which a part can be opened."""
+    """A saved position in a partition of an iterable dataset, with a hash to verify resuming from it."""
 
     place: int = 0
-    state: Any = None  # as the stream has given it
-    samples: int = 0  # so many follow of which is known ...
-    digest: int = 0  # ... what they are
+    state: Any = None  # The stream's own `state_dict()` at this position.
+    samples: int = 0  # Number of subsequent samples that `digest` covers.
+    digest: int = 0  # Digest of those samples.
 
 
 class Part:
-    """See the module.
+    """Reads one partition of an iterable dataset, and reopens it to seek to an earlier or much later position.
 
     Args:
-        opens: begins it, or goes on from a state.
-        seed: seeds for the sample at a place.
-        marked: True for places before which the state is to be noted.
+        opens: Opens the partition from a saved state, or from the start if the state is None.
+        seed: Seeds the random number generators for the sample at a position.
+        marked: Returns whether the dataset's state should be recorded before a position.
     """
 
     def __init__(
@@ -76,22 +79,22 @@ class Part:
         marked: Callable[[int], bool] = lambda _place: False,
     ) -> None:
         self._opens, self._seed, self._marked = opens, seed, marked
-        self.length: int | None = None  # samples in the part, once its end was seen
+        self.length: int | None = None  # Number of samples in the partition; None until its end has been reached.
         self._states: dict[int, Any] = {}
-        self._astray = False
+        self._resume_differs = False
         self._iterator: Iterator[Any] | None = None
-        self._tell: Callable[[], Any] | None = None
+        self._get_state: Callable[[], Any] | None = None
         self._next = 0
         self._held: collections.deque[tuple[int, Any]] = collections.deque()
 
     def samples(self, begin: int, end: int, mark: Mark | None = None, *, kept: int | None = None) -> list[Any]:
-        """Samples `[begin, end)`, as far as there are any.
+        """Return the samples at positions ``[begin, end)`` of this dataset partition, or fewer if it ends earlier.
 
         Args:
-            begin: the first one.
-            end: after the last one.
-            mark: the nearest place known at which the part can be opened, if it must be.
-            kept: from which place on samples may be asked for again; from `begin` on by default.
+            begin: The first position.
+            end: The position after the last one.
+            mark: The nearest saved position from which the partition can be reopened, if that is necessary.
+            kept: Samples from this position on stay buffered for later requests. Defaults to ``begin``.
         """
         kept = begin if kept is None else kept
         first = self._held[0][0] if self._held else self._next
@@ -107,22 +110,26 @@ class Part:
         return [sample for place, sample in self._held if begin <= place < end]
 
     def mark(self, place: int, samples: int) -> Mark | None:
-        """What is needed to go on at a place whose samples are held; None if the stream cannot."""
+        """Return the saved dataset state at a buffered position, or None if reading cannot resume from there."""
         state = self._states.get(place)
-        if state is None or self._astray:
+        if state is None or self._resume_differs:
             return None
         digest = content_digest.digest([sample for at, sample in self._held if place <= at < place + samples])
         return Mark(place, state, samples, digest) if digest else None
 
     def _open(self, begin: int, mark: Mark | None) -> None:
-        """Some streams do not go on as they did (they lose what is in their shuffle buffer): those are read anew."""
-        if mark is not None and mark.place <= begin and not self._astray:
+        """Reopen the dataset partition at the saved position ``mark``, or from the start as a fallback.
+
+        The fallback is used if the dataset yields different samples after resuming, for example because it loses the
+        contents of its shuffle buffer.
+        """
+        if mark is not None and mark.place <= begin and not self._resume_differs:
             self._go_to(mark.place, mark.state)
             while self._next < mark.place + mark.samples and self._read():
                 pass
             if content_digest.digest([sample for _, sample in self._held]) == mark.digest:
                 return
-            self._astray = True
+            self._resume_differs = True
         self._go_to(0, None)
 
     def _go_to(self, place: int, state: Any) -> None:
@@ -130,14 +137,14 @@ class Part:
         self._states.clear()
         self.length, self._next = None, place
         self._seed(place)
-        self._iterator, self._tell = self._opens(state)
+        self._iterator, self._get_state = self._opens(state)
 
     def _read(self) -> bool:
         assert self._iterator is not None
         if self.length is not None:
             return False
-        if self._next and self._tell is not None and self._marked(self._next):
-            self._states[self._next] = self._tell()
+        if self._next and self._get_state is not None and self._marked(self._next):
+            self._states[self._next] = self._get_state()
         self._seed(self._next)
         try:
             self._held.append((self._next, next(self._iterator)))
@@ -149,39 +156,36 @@ class Part:
 
 
 class Info:
-    """What `get_worker_info()` gives; it notes whether it was asked how many parts there are."""
+    """Stands in for the result of ``get_worker_info()``, and records whether the dataset reads ``num_workers``."""
 
     worker_method = "multiprocessing"
     rng = None
 
     def __init__(self, part: int, parts: int, seed: int, dataset: Any) -> None:
         self.part, self.parts, self.seed, self.dataset = part, parts, seed, dataset
-        self.asked = False
+        self.read_num_workers = False
 
     @property
     def id(self) -> int:
-        """Number of the part."""
+        """The index of the dataset partition, which the dataset sees as its data loader worker ID."""
         return self.part
 
     @property
     def num_workers(self) -> int:
-        """Number of parts."""
-        self.asked = True
+        """The number of dataset partitions, which the dataset sees as the number of data loader workers."""
+        self.read_num_workers = True
         return self.parts
 
 
 class Split:
-    """A dataset's parts.
+    """Splits an iterable dataset into partitions.
 
     Args:
-        dataset: iterable; it is copied for each part.
-        parts: how many are wanted.
-        seed: seeds all generators.
-        root: root of the random numbers, for the seed that `get_worker_info()` tells.
-        prepare: a loader's `worker_init_fn`: it may tell the dataset which part to give.
-
-    Attributes:
-        dataset: as given.
+        dataset: The iterable dataset. Each partition uses a shallow copy of it.
+        parts: The requested number of partitions.
+        seed: A function that seeds all generators.
+        root: The seed from which ``get_worker_info().seed`` is derived.
+        prepare: The loader's ``worker_init_fn``, which may select the dataset's partition.
     """
 
     def __init__(
@@ -193,45 +197,51 @@ class Split:
         prepare: Callable[[int], None] | None = None,
     ) -> None:
         self.dataset, self._seed, self._root, self._prepare = dataset, seed, root, prepare
-        self.parts = parts  # how many there are: as many as wanted, or 1
+        self.parts = parts  # The requested number, or 1 if the dataset cannot be split.
         self._by_node = _by_node(dataset)
         if self._by_node is None and (parts > 1 or prepare is not None) and not self._splits_itself():
             self.parts = 1
 
     def open(self, part: int, epoch: int, state: Any = None) -> Opened:
-        """Begin a part in an epoch, or go on from a state."""
+        """Open a partition of the iterable dataset for an epoch, from the start or from a saved ``state``."""
         return self._open(part, epoch, state, None)
 
     def _splits_itself(self) -> bool:
-        """True if it asks how many parts there are, and has something for each: there may be fewer files than parts.
+        """Return whether an iterable dataset shards itself with ``get_worker_info()`` and leaves no shard empty.
+
+        A dataset with fewer files than partitions leaves some of them empty.
 
         Raises:
-            UsageError: `worker_init_fn` splits it by a number of its own.
+            UsageError: If ``worker_init_fn`` splits the dataset without reading ``num_workers``.
         """
-        first, second = (self._begins(part, max(2, self.parts)) for part in (0, 1))
-        (one, asked), (other, _) = first, second
-        if self._prepare is not None and not asked and one and other and one != other:
+        first, second = (self._probe(part, max(2, self.parts)) for part in (0, 1))
+        (one, read_num_workers), (other, _) = first, second
+        if self._prepare is not None and not read_num_workers and one and other and one != other:
             raise UnsupportedInRingMode(
-                "worker_init_fn splits the stream by a number that it does not ask for: parts of it would be missing",
-                hint="take it from torch.utils.data.get_worker_info().num_workers",
+                "worker_init_fn splits the dataset without reading the number of loader workers, so some samples "
+                "would be skipped",
+                hint="use torch.utils.data.get_worker_info().num_workers in worker_init_fn",
             )
-        if self.parts == 1 or not asked or not one or one == other:
+        if self.parts == 1 or not read_num_workers or not one or one == other:
             return False
-        return self._begins(self.parts - 1, self.parts)[0] != 0
+        return self._probe(self.parts - 1, self.parts)[0] != 0
 
-    def _begins(self, part: int, parts: int) -> tuple[int, bool]:
-        """A digest of the first samples of a part, 0 if there are none; and whether it was asked how many there are."""
+    def _probe(self, part: int, parts: int) -> tuple[int, bool]:
+        """Read the first samples of a dataset partition, to find out whether the dataset shards itself.
+
+        Returns their digest (0 if the partition is empty), and whether the dataset read ``num_workers``.
+        """
         info = Info(part, parts, 0, self.dataset)
         self._seed(0)
         try:
             samples = list(itertools.islice(self._open(part, 0, None, info)[0], 2))
-        except Exception:  # noqa: BLE001 - some say so if there is nothing for a part; what else is wrong comes again
+        except Exception:  # noqa: BLE001 - some datasets raise if a partition is empty; other errors recur
             samples = []
-        return content_digest.digest(samples) if samples else 0, info.asked
+        return content_digest.digest(samples) if samples else 0, info.read_num_workers
 
     def _open(self, part: int, epoch: int, state: Any, info: Info | None) -> Opened:
         data = self.dataset
-        with suppress(TypeError):  # nothing that is gone through could change it then
+        with suppress(TypeError):  # An object that cannot be copied is iterated directly.
             data = copy.copy(data)
         own = self._by_node is None
         info = info or Info(part if own else 0, self.parts if own else 1, slot_seed(self._root, epoch, part), data)
@@ -245,21 +255,22 @@ class Split:
             info = None
         if callable(getattr(data, "set_epoch", None)):
             data.set_epoch(epoch)
-        whose = data if callable(getattr(data, "load_state_dict", None)) else None
-        if state is not None and whose is not None:
-            whose.load_state_dict(state)
+        stateful = data if callable(getattr(data, "load_state_dict", None)) else None
+        if state is not None and stateful is not None:
+            stateful.load_state_dict(state)
         with _torch_compat.worker_info(info):
             iterator = iter(data)
-        if whose is None and callable(getattr(iterator, "load_state_dict", None)):
-            whose = iterator
+        if stateful is None and callable(getattr(iterator, "load_state_dict", None)):
+            stateful = iterator
             if state is not None:
                 iterator.load_state_dict(state)
-        return _read(iterator, info), getattr(whose, "state_dict", None)
+        return _read(iterator, info), getattr(stateful, "state_dict", None)
 
 
 def _by_node(dataset: Any) -> Any:
-    """Hugging Face's own way to split, if it is one of its streams."""
-    kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)  # a script may have a `datasets` of its own
+    """Return ``split_dataset_by_node`` if the dataset is a Hugging Face ``IterableDataset``, and None otherwise."""
+    # The module may be the script's own `datasets`.
+    kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)
     if not isinstance(kind, type) or not isinstance(dataset, kind) or not hasattr(kind, "n_shards"):
         return None
     return importlib.import_module("datasets.distributed").split_dataset_by_node
@@ -277,25 +288,25 @@ def _read(iterator: Iterator[Any], info: Info | None) -> Iterator[Any]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Place:
-    """Where a slot is in the stream."""
+    """The position of one micro-batch in an iterable dataset."""
 
     epoch: int
-    into: int  # steps into the epoch
+    into: int  # Number of steps since the start of the epoch.
     slot: int
-    last: bool  # this is the run's last epoch
-    state: tuple[int, bytes] | None = None  # the newest that is known of its lane, as `Position` has it
-    guessed: bool = False  # nobody knows whether the epoch goes so far
+    last: bool  # Whether this is the last epoch of the run.
+    state: tuple[int, bytes] | None = None  # The latest known state of the partition, as stored in `Position`.
+    guessed: bool = False  # Whether the position was inferred from the step number, and may be past the end.
 
 
 class StreamReader:
-    """Micro-batches of a stream, by their place.
+    """Reads the micro-batch at a given position of an iterable dataset.
 
     Args:
-        split: the stream's parts.
-        cut: how they are cut.
-        collate: list of samples to batch.
-        whole: a sample is a batch already.
-        seed: root of the random numbers.
+        split: The partitions of the dataset.
+        cut: The mapping from each micro-batch of a step to a range of samples in a partition.
+        collate: Converts a list of samples to a batch.
+        whole: Whether each item of the dataset is already a batch.
+        seed: The seed from which the seeds of the samples are derived.
     """
 
     def __init__(self, split: Split, cut: Cut, collate: Collate | None, *, whole: bool, seed: int) -> None:
@@ -305,18 +316,22 @@ class StreamReader:
         self._parts: dict[tuple[int, int], Part] = {}
 
     def first(self) -> list[Any]:
-        """Samples with which the stream begins."""
+        """Return the first two samples of the first and the last partition of the iterable dataset."""
         return [self._open(0, lane).samples(0, 2) for lane in sorted({0, self._split.parts - 1})]
 
     def __call__(self, wanted: Wanted) -> Fetched:
-        """Read as far as the slot needs, and return its batch; `about`: its places in the lane, and its note."""
+        """Read the requested micro-batch from the iterable dataset.
+
+        The result's ``about`` field holds the range of samples and the position report for the other workers.
+        """
         place: Place = wanted.items
         items, about = self._items(place)
         self._seed(wanted.seed)
         if not items:
             return Fetched(None, 0, about=about)
         if self._collate is not None or self._whole:
-            items = _torch_compat.tree_map(_own, items)  # the script may change them, and they may be wanted once more
+            # Copy them: the script may modify samples that are needed again.
+            items = _torch_compat.tree_map(_own, items)
         if self._whole:
             return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
         return msgspec.structs.replace(self._collated.collated(items), about=about)
@@ -331,14 +346,14 @@ class StreamReader:
         part = self._parts[key]
         begin, following = cut.begin(into, slot), cut.begin(into + 1, slot)
         ahead = max(2, cut.size if cut.drop_last else 0)
-        kept = cut.begin(max(0, into - _BACK), 0)
+        kept = cut.begin(max(0, into - _KEPT_STEPS), 0)
         held = part.samples(begin, following + ahead, self._mark(place), kept=kept)
         first, end = cut.samples(begin, part.length)
         if place.guessed and first == end:
             raise UsageError(
-                f"the stream ends before step {into}, with which this run goes on",
-                hint="a state that the script has loaded does not tell where it was in the stream: go on from a "
-                "checkpoint of reknit's, or count steps anew",
+                f"cannot resume at step {into}, because the stream ends before that step",
+                hint="the state that the script loaded does not include the position in the stream. Resume from a "
+                "reknit checkpoint, or start counting steps from 0",
             )
         left, right = cut.samples(following, part.length)
         note = LaneNote(end - first, left == right, place.last)
@@ -371,7 +386,7 @@ def _own(value: Any) -> Any:
 
 
 def _packed(mark: Mark | None) -> bytes:
-    """A state as it is told; empty if there is none, or it cannot travel."""
+    """Serialize a saved dataset position for other workers. Returns ``b""`` if it is None, too large or unsupported."""
     if mark is None:
         return b""
     try:
@@ -383,26 +398,26 @@ def _packed(mark: Mark | None) -> bytes:
 
 
 class StreamBatches(Batches):
-    """Micro-batches of a stream.
+    """Provides the micro-batches of an iterable dataset, and tracks the position in each of its partitions.
 
     Args:
-        loader: over the stream: its processes read, if it has any.
-        course: how many steps there are at most.
-        collate: list of samples to batch.
-        reader: reads.
-        cut: how its lanes are cut.
+        loader: The dataset's data loader. If it has worker processes, they do the reading.
+        schedule: The sample schedule, which gives the maximum number of steps.
+        collate: Converts a list of samples to a batch.
+        reader: Reads the micro-batch at a position.
+        cut: The mapping from each micro-batch of a step to a range of samples in a partition.
     """
 
     def __init__(
         self,
         loader: DataLoader[Any],
-        course: SampleSchedule,
+        schedule: SampleSchedule,
         collate: Collate | None,
         *,
         reader: StreamReader,
         cut: Cut,
     ) -> None:
-        super().__init__(loader.dataset, course, collate)
+        super().__init__(loader.dataset, schedule, collate)
         self._cut = cut
         self._position = self._before = Position()
         self._counted = (-1, 0)
@@ -411,30 +426,30 @@ class StreamBatches(Batches):
         self._guessed = 0
         first = reader.first()
         if not any(first):
-            raise UsageError("the stream given to ring.steps has no sample", hint="check its path and filters")
+            raise UsageError("the iterable dataset passed to ring.steps is empty", hint="check its path and filters")
         self.first_order = content_digest.digest(first)
         self._load = LoaderFetch(loader, reader, self._wanted, self._ahead, home=lambda key: cut.lane(key[2]))
 
     def close(self) -> None:
-        """End the loader's processes."""
+        """Stop the loader's worker processes."""
         self._load.close()
 
-    # ----------------------------------------------------------------------------------------- where the run stands
+    # The position of the run
 
     def epoch_of(self, step: int) -> int:
-        """Epoch of a step that is being run, or was the last one."""
+        """Return the epoch that contains ``step``, which must be the current or the previous step."""
         return self._at(step).epoch
 
     def ends_epoch(self, step: int) -> bool:
-        """True if nothing was left of the epoch after this step, once it is complete."""
+        """Return whether the committed step ``step`` used the last samples of its epoch."""
         return self._position.first == step + 1 and step >= 0
 
     def over(self) -> bool:
-        """True if the last epoch has ended."""
+        """Return whether the last epoch has ended."""
         return self._position.over
 
     def applied(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
-        """A step is complete, whose slots have told this."""
+        """Advance the position in the iterable dataset, using what each micro-batch of a committed step has read."""
         self._counted = step, stream_position.count(notes, self._cut)
         after = self._position.after(step, notes, self._cut)
         if after.epoch != self._position.epoch:
@@ -442,15 +457,15 @@ class StreamBatches(Batches):
         self._position = after
 
     def count(self, step: int) -> int:
-        """Samples of a step that is complete."""
-        return self._counted[1] if self._counted[0] == step else self.course.batch
+        """Return the number of samples in a committed step."""
+        return self._counted[1] if self._counted[0] == step else self.schedule.batch
 
     def export(self) -> Any:
-        """Where the run stands, as it goes along with the state."""
+        """Return the position in the iterable dataset as plain values, for inclusion in the training state."""
         return msgpack_codec.plain(self._position)
 
     def restore(self, position: Any, step: int) -> None:
-        """Take over what `export` gave before a step; None: nobody did, so that all steps were in the first epoch."""
+        """Restore the dataset position that `export` saved. If it is None, assume ``step`` is in the first epoch."""
         self._guessed = step if position is None else 0
         self._position = Position() if position is None else msgpack_codec.typed(position, Position)
         self._before = self._position
@@ -458,59 +473,62 @@ class StreamBatches(Batches):
         self._load.close()
 
     def _at(self, step: int) -> Position:
-        """Where a step belongs: there may be a further pass over the last one of an epoch."""
+        """Return the dataset position for ``step``, which may be the last step of the previous epoch."""
         return self._position if step >= self._position.first else self._before
 
-    # ---------------------------------------------------------------------------------------------- micro-batches
+    # Micro-batches
 
     def content(self, _seconds: float, /) -> Content:
-        """A stream has no numbers by which samples could be compared; see `first_order`."""
+        """Return an empty dataset fingerprint, because an iterable dataset cannot be sampled by index."""
         return Content()
 
     def auditable(self, step: int, /) -> bool:
-        """True if it takes no great effort to read another worker's lane."""
+        """Return whether another worker's micro-batch in ``step`` can be read cheaply to verify its gradients."""
         into = self._cut.begin(step - self._position.first, 0)
         return into <= stream_position.CHEAP or len(self._position.states) == self._cut.lanes
 
     def far(self, step: int, slot: int, /) -> bool:
-        """True if its lane must be read a long way first: from its newest state, or from where we read it last."""
+        """Return whether reading a micro-batch requires skipping many samples of the iterable dataset."""
         place, lane = self._wanted((0, step, slot)).items, self._cut.lane(slot)
         known = max(place.state[0] if place.state is not None else 0, self._reached.get((place.epoch, lane), 0))
         return self._cut.begin(place.into, 0) - self._cut.begin(known, 0) > stream_position.CHEAP
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Numbers of a slot's samples: by their place in their lane, lane after lane (any thread)."""
+        """Return IDs for the samples of a micro-batch, derived from their positions in the dataset. Thread-safe."""
         first, end, _ = self._read.get((step, slot), (0, 0, None))
         return tuple(place * self._cut.lanes + self._cut.lane(slot) for place in range(first, end))
 
     def note(self, step: int, slot: int, /) -> LaneNote | None:
-        """What the slot has to say to the others."""
+        """Return the dataset position update that other workers need for a micro-batch, or None if there is none."""
         return self._read.get((step, slot), (0, 0, None))[2]
 
     def fetch(self, step: int, slot: int) -> Any:
-        """Return the batch of a slot, and seed for what the script does with it."""
+        """Load micro-batch ``slot`` of ``step``, and seed the random number generators for its forward pass."""
         self._got = self._load((self._at(step).epoch, step, slot))
         position = self._at(step)
         self._reached = {key: into for key, into in self._reached.items() if key[0] == position.epoch}
         self._reached[position.epoch, self._cut.lane(slot)] = step - position.first
         self._read = {key: value for key, value in self._read.items() if key[0] >= step - 1}
         self._read[step, slot] = self._got.about
-        self.seed_all(slot_seed(self.course.seed, step, slot) ^ 1)
+        self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
         return self._got.batch
 
     def _wanted(self, key: Key) -> Wanted:
         _, step, slot = key
         position = self._at(step)
-        last = self.course.endless and position.epoch + 1 >= self.course.epochs
+        last = self.schedule.endless and position.epoch + 1 >= self.schedule.epochs
         state = position.states.get(self._cut.lane(slot))
         place = Place(position.epoch, step - position.first, slot, last, state, guessed=0 < step == self._guessed)
-        return Wanted(key, slot_seed(self.course.seed, step, slot), place)
+        return Wanted(key, slot_seed(self.schedule.seed, step, slot), place)
 
     def _ahead(self, key: Key) -> Iterator[Key]:
-        """This worker's slots from one on, as if the epoch went on: what is behind its end is thrown away."""
+        """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
+
+        The end of the epoch is not known in advance, so micro-batches beyond it are discarded later.
+        """
         epoch, now, _ = key
         if epoch == self._position.epoch:
-            for step in range(now, min(now + AHEAD, self.course.steps)):
+            for step in range(now, min(now + AHEAD, self.schedule.steps)):
                 yield from (one for slot in self.owned(step) if (one := (epoch, step, slot)) > key)
 
 
@@ -524,28 +542,29 @@ def batches_of_stream(
     collate: Collate | None,
     steps: int | None = None,
 ) -> StreamBatches:
-    """Micro-batches of a stream.
+    """Return the source of micro-batches for an iterable dataset.
 
     Args:
-        loader: over it; what it says of batches is not looked at, but for `drop_last`.
-        size: samples of a micro-batch; None: a sample is a batch already.
-        slots: lanes, and slots of a step.
-        epochs: how often it is gone through, unless `steps` are said.
-        seed: root of the random numbers.
-        collate: list of samples to batch.
-        steps: of the whole run: the stream begins anew as often as it takes.
+        loader: The loader of the dataset. Of its batching options, only ``drop_last`` is used.
+        size: The micro-batch size, or None if each item is already a batch.
+        slots: The number of micro-batches in a step, which is also the number of dataset partitions.
+        epochs: The number of passes over the dataset, unless ``steps`` is given.
+        seed: The seed from which the seeds of the samples are derived.
+        collate: Converts a list of samples to a batch.
+        steps: The total number of steps. The dataset is iterated as often as necessary.
 
     Raises:
-        UsageError: it can be gone through only once, or has no sample.
+        UsageError: If the dataset is empty or can be iterated only once.
     """
     dataset: Any = loader.dataset
     if iter(dataset) is dataset:
         raise UnsupportedInRingMode(
-            f"{type(dataset).__name__} can be gone through only once, and each worker reads its own part",
-            hint="give ring.steps something whose __iter__ begins anew: a torch.utils.data.IterableDataset",
+            f"{type(dataset).__name__} can be iterated only once, but each worker must read its own partition",
+            hint="pass ring.steps an object whose __iter__ starts from the beginning, such as a "
+            "torch.utils.data.IterableDataset",
         )
-    course = SampleSchedule.of_stream(size or 1, slots, epochs, seed, steps=steps)
-    split = Split(dataset, slots, Batches(dataset, course, collate).seed, seed, loader.worker_init_fn)
+    schedule = SampleSchedule.of_stream(size or 1, slots, epochs, seed, steps=steps)
+    split = Split(dataset, slots, Batches(dataset, schedule, collate).seed, seed, loader.worker_init_fn)
     cut = Cut(slots, size or 1, split.parts, drop_last=loader.drop_last and size is not None)
     reader = StreamReader(split, cut, collate, whole=size is None, seed=seed)
-    return StreamBatches(loader, course, collate, reader=reader, cut=cut)
+    return StreamBatches(loader, schedule, collate, reader=reader, cut=cut)

@@ -1,4 +1,4 @@
-"""How many micro-batches a step has where a framework counts them: the last step of an epoch has what is left."""
+"""Groups a framework's micro-batches into optimizer steps. The last step of an epoch gets the remainder."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from . import substitution
 
 
 def processes(context: WorkerContext | None) -> int:
-    """Return the number of processes whose batches make up one step.
+    """Return the world size that a Trainer emulates in ring mode, which determines the global batch size.
 
-    A substituted Trainer keeps the global batch that it has under torchrun. A ring Trainer that the script imports
-    counts as one process. ``--slots`` overrides both.
+    A Trainer that ``--ring`` replaces automatically keeps the global batch size that it has under torchrun. A Trainer
+    that the script imports from reknit counts as one process. ``--slots`` overrides both.
     """
     if context is None:
         return 1
@@ -27,43 +27,43 @@ def processes(context: WorkerContext | None) -> int:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MicroBatches:
-    """An epoch's micro-batches in steps."""
+    """The division of an epoch's micro-batches into optimizer steps."""
 
-    slots: int  # of a step
-    epoch: int  # of an epoch
+    slots: int  # Micro-batches per full step.
+    epoch: int  # Micro-batches per epoch.
 
     @property
     def steps(self) -> int:
-        """Steps of an epoch."""
+        """The number of optimizer steps per epoch."""
         return -(-self.epoch // self.slots)
 
     def before(self, step: int) -> int:
-        """How many of the epoch come before a step of the run."""
+        """Return how many micro-batches of the current epoch precede a global step."""
         return step % self.steps * self.slots
 
     def of(self, step: int) -> int:
-        """How many a step of the run has."""
+        """Return the number of micro-batches in a global step."""
         return min(self.slots, self.epoch - self.before(step))
 
     def ring_steps(self, ring: Ring, loader: Any, *, epochs: int, seed: int, done: int) -> Iterator[Step]:
-        """As `Ring.steps`; `--slots` counts processes here, and each may have several micro-batches."""
-        ring._session.slots = self.slots  # noqa: SLF001 - ours
+        """Call `Ring.steps` with the Trainer's number of micro-batches per step, which overrides `--slots`."""
+        ring._session.slots = self.slots  # noqa: SLF001 - The session is internal to reknit.
         return ring.steps(loader, epochs=epochs, seed=seed, done=done)
 
-    def say(self, ring: Ring, setting: str) -> None:
-        """Print the size of a step and, for a substituted Trainer, the differences from torchrun.
+    def print_step_size(self, ring: Ring, setting: str) -> None:
+        """Print the number of batches per step and, if ``--ring`` replaced the Trainer, the differences from torchrun.
 
         Args:
             ring: The ring, which must have started its first step.
             setting: The name of the library's option for gradient accumulation.
         """
-        if not ring.lead:
+        if not ring.is_main_process:
             return
         batches = f"{self.slots} batch{'es' * (self.slots > 1)}"
-        script_misuse.tell("step size", f"each step has {batches} of the data loader, for any number of workers")
+        script_misuse.warn_once("step size", f"each step has {batches} of the data loader, for any number of workers")
         if substitution.substituted():
             count = processes(ring._session.context)  # noqa: SLF001 - The session is internal to reknit.
-            script_misuse.tell(
+            script_misuse.warn_once(
                 "substitution",
                 "--ring replaced the Trainer with reknit's ring Trainer. Differences from torchrun:\n"
                 f"  - The library sees one process with {setting}={self.slots} instead of a world size of {count}.\n"
@@ -73,6 +73,7 @@ class MicroBatches:
             )
         if ring.size > self.slots:
             idle = f"{ring.size - self.slots} of {ring.size} workers have nothing to compute"
-            script_misuse.tell(
-                "slots", f"a step has {batches}, so {idle}. Take {setting}=8, say, or reknit run --slots 8"
+            script_misuse.warn_once(
+                "slots",
+                f"a step has {batches}, so {idle}. Increase {setting} (for example to 8), or use reknit run --slots 8",
             )

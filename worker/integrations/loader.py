@@ -1,4 +1,4 @@
-"""A framework's loader as the ring takes it: its batches are the slots, in its order."""
+"""Adapts a framework's data loader for ring mode. Each of its batches becomes one micro-batch, in the same order."""
 
 from __future__ import annotations
 
@@ -11,40 +11,40 @@ from torch.utils.data import DataLoader
 
 
 class _Batches:
-    """The batches of a loader; not torch's own class: each is a slot as it is, also the last one of an epoch."""
+    """Wraps a batch sampler so that ring mode uses its batches unchanged, including an incomplete last batch."""
 
-    def __init__(self, batches: Any, most: int | None = None) -> None:
-        self._batches, self._most = batches, most
+    def __init__(self, batches: Any, limit: int | None = None) -> None:
+        self._batches, self._limit = batches, limit
 
     def __len__(self) -> int:
-        return len(self._batches) if self._most is None else min(self._most, len(self._batches))
+        return len(self._batches) if self._limit is None else min(self._limit, len(self._batches))
 
     def __iter__(self) -> Iterator[list[Any]]:
-        return itertools.islice(self._batches, self._most)
+        return itertools.islice(self._batches, self._limit)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        """One that can be gone through without a trace in this one; the dataset that samplers hold is shared."""
+        """Return a copy of the batch sampler that can be iterated independently but shares the dataset."""
         batches = copy.copy(self._batches)
         if hasattr(batches, "sampler"):
             batches.sampler = copy.copy(batches.sampler)
-        return type(self)(batches, self._most)
+        return type(self)(batches, self._limit)
 
     def set_epoch(self, epoch: int) -> None:
-        """Draw the order of this epoch next."""
-        for one in (self._batches, getattr(self._batches, "sampler", None)):
-            if callable(getattr(one, "set_epoch", None)):
-                one.set_epoch(epoch)  # type: ignore[union-attr]
+        """Set the epoch that determines the order of the next iteration."""
+        for sampler_ in (self._batches, getattr(self._batches, "sampler", None)):
+            if callable(getattr(sampler_, "set_epoch", None)):
+                sampler_.set_epoch(epoch)  # type: ignore[union-attr]
 
 
-def ring_loader(loader: Any, most: int | None = None) -> DataLoader[Any]:
-    """A loader whose micro-batches are those of another one, or the first `most` of each epoch."""
+def ring_loader(loader: Any, limit: int | None = None) -> DataLoader[Any]:
+    """Return a `DataLoader` that yields the batches of `loader`, optionally limited to the first `limit` per epoch."""
     processes: dict[str, Any] = {}
     if loader.num_workers:
         names = ("num_workers", "prefetch_factor", "persistent_workers", "timeout", "worker_init_fn")
         processes = {name: getattr(loader, name) for name in (*names, "multiprocessing_context")}
     return DataLoader(
         loader.dataset,
-        batch_sampler=_Batches(loader.batch_sampler, most),
+        batch_sampler=_Batches(loader.batch_sampler, limit),
         collate_fn=loader.collate_fn,
         pin_memory=loader.pin_memory,
         **processes,
@@ -52,6 +52,6 @@ def ring_loader(loader: Any, most: int | None = None) -> DataLoader[Any]:
 
 
 def first_batch(loader: DataLoader[Any]) -> Any:
-    """Some micro-batch, the same on each worker."""
+    """Return an example micro-batch that is identical on all workers."""
     ids = range(min(2, len(loader.dataset)))  # type: ignore[arg-type]
     return loader.collate_fn([loader.dataset[i] for i in ids])

@@ -49,19 +49,19 @@ _state = _State()
 
 
 def install() -> None:
-    """Replace plain Trainers with ring Trainers when they start to train. Call this before the script starts."""
+    """Patch the Trainers of transformers and Lightning to train in ring mode. Call this before the script starts."""
     _state.enabled = True
     _register_hooks()
 
 
 def reject_plain_trainers() -> None:
-    """Make plain Trainers raise an error when they start to train in a ring worker, unless `install` was called."""
+    """Make unmodified library Trainers raise an error if they train in ring mode without ``--ring``."""
     if os.environ.get(WORKER):
         _register_hooks()
 
 
 def substituted() -> bool:
-    """Return whether the script's Trainer is a plain Trainer that was replaced with a ring Trainer."""
+    """Return whether ``--ring`` has replaced the script's Trainer with reknit's ring-mode Trainer."""
     return _state.substituted
 
 
@@ -79,7 +79,7 @@ def gpu_of_worker(worker: str, visible: str, count: int) -> str:
 
 @functools.cache
 def _register_hooks() -> None:
-    """Register the hooks once. Each hook runs when its module is imported, or immediately if it is already loaded."""
+    """Register the import hooks that patch training libraries. A hook runs at once if its library is loaded."""
     wrapt.register_post_import_hook(_select_gpu, "torch")
     for module, method, ring_module, ring_class in _TRAINERS:
         wrapt.register_post_import_hook(functools.partial(_wrap_trainer, method, ring_module, ring_class), module)
@@ -98,7 +98,7 @@ def _select_gpu(torch: ModuleType) -> None:
 
 
 def _in_session() -> bool:
-    """Return whether the script has joined the ring or is processing a leased shard, where it may train on its own."""
+    """Return whether the script has called ``reknit.join()`` or is processing an item from the shard queue."""
     session = current_session.current()
     return session is not None and (session.has_ring or session.open_leases > 0)
 

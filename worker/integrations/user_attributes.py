@@ -18,7 +18,7 @@ from reknit.worker.training.untracked_state import MAX_NAMES, ChangeDetector, is
 
 
 class AttributeCheck:
-    """Names the attributes of user classes that change during training and are in no saved state.
+    """Warns about attributes of user-defined classes that change during training but are not checkpointed.
 
     The Trainers track this object as ``own``. Earlier versions saved the attributes themselves under that name, so
     their checkpoints still load, with a warning.
@@ -26,7 +26,7 @@ class AttributeCheck:
     Args:
         objects: Returns the objects to check, by name. Instances of a library's classes are skipped.
         saved_names: Returns the keys of the state that an object saves through its framework's API.
-        tracked: The tracked objects.
+        tracked: The objects that were passed to ``ring.track``.
         hint: Tells the user how to save an attribute with this framework.
     """
 
@@ -42,15 +42,15 @@ class AttributeCheck:
         self._steps = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return an empty state."""
+        """Return an empty dictionary, because this object only checks attributes and does not save them."""
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Warn about the attributes in a checkpoint of an earlier version."""
+        """Warn that the user attributes stored in a checkpoint of an earlier reknit version are not restored."""
         warn_not_restored(state.keys())
 
     def before_step(self) -> None:
-        """Record the attributes before this worker's first step, and compare them before some of the later steps."""
+        """Periodically check for user attributes that changed without being saved. The first call records them."""
         if self._detector is None:
             self._detector = ChangeDetector(self._attributes(), self._tracked)
         elif is_check_due(self._steps):
@@ -58,16 +58,16 @@ class AttributeCheck:
         self._steps += 1
 
     def check(self) -> None:
-        """Print a warning if attributes have changed that no earlier warning has named."""
+        """Warn, once per attribute, about attributes of user-defined classes that changed but are not saved."""
         if self._detector is None:
             return
-        saved = [f"{name}.{key}." for name, one in self._user_objects().items() for key in self._saved_names(one)]
+        saved = [f"{name}.{key}." for name, obj in self._user_objects().items() for key in self._saved_names(obj)]
         # A private attribute is usually saved under its name without the underscore.
         saved += ["._".join(prefix.split(".", 1)) for prefix in saved]
         changed = self._detector.compare(self._attributes())
         if names := [path for path in changed if not f"{path}.".startswith(tuple(saved))]:
             listed = some(names, MAX_NAMES)
-            script_misuse.tell(
+            script_misuse.warn_once(
                 f"attributes {listed}",
                 f"these attributes change during training, but no saved state has their names: {listed}. Joining "
                 "workers and resumed runs start with their initial values. If the results depend on them, "
@@ -75,18 +75,18 @@ class AttributeCheck:
             )
 
     def _user_objects(self) -> dict[str, Any]:
-        return {name: one for name, one in self._objects().items() if is_user_class(type(one))}
+        return {name: obj for name, obj in self._objects().items() if is_user_class(type(obj))}
 
     def _attributes(self) -> dict[str, SimpleNamespace]:
         found = {}
-        for name, one in self._user_objects().items():
-            inherited = _library_attributes(one.__class__)
-            found[name] = SimpleNamespace(**{key: value for key, value in vars(one).items() if key not in inherited})
+        for name, obj in self._user_objects().items():
+            inherited = _library_attributes(obj.__class__)
+            found[name] = SimpleNamespace(**{key: value for key, value in vars(obj).items() if key not in inherited})
         return found
 
 
 def named_callbacks(callbacks: Collection[Any]) -> dict[str, Any]:
-    """Return callbacks by the name of their class. Further instances of a class get a number."""
+    """Return a dictionary of callbacks keyed by class name, with a numeric suffix for duplicates."""
     found: dict[str, Any] = {}
     for position, callback in enumerate(callbacks):
         name = type(callback).__name__
@@ -95,13 +95,13 @@ def named_callbacks(callbacks: Collection[Any]) -> dict[str, Any]:
 
 
 def state_keys(state: Any) -> list[str]:
-    """Return the first component of each key of a state dictionary. Other kinds of state have no keys."""
+    """Return the top-level name in each key of a state dict, or an empty list if the state is not a mapping."""
     return [str(key).partition(".")[0] for key in state] if isinstance(state, Mapping) else []
 
 
 @functools.cache
 def _library_attributes(kind: type) -> frozenset[str]:
-    """Return the names of the attributes that the library's base classes of a user class assign."""
+    """Return the names of the attributes that a user-defined class inherits from library base classes."""
     methods = [
         method
         for base in kind.__mro__

@@ -33,18 +33,18 @@ LARGE = 16 << 20
 
 
 class Kind(enum.IntEnum):
-    """The type of a frame."""
+    """The type of a message (frame) that is sent between neighbors in the all-reduce ring."""
 
     REDUCE = 1
     """A partially summed chunk, sent from the first active worker toward the last."""
     FINAL = 2
     """A fully reduced chunk, forwarded around the ring."""
     TOKEN = 3
-    """A token of the recovery handshake or of the end of the run."""
+    """A control message that is passed around the ring during recovery or at the end of the run."""
     RESEND = 4
-    """A chunk of the latest result, for workers that did not receive it."""
+    """A chunk of the latest all-reduce result, resent to workers that did not receive it."""
     SHAPE = 6
-    """The layout of this step's flat buffers, sent if it differs from that of the previous step."""
+    """The layout of this step's flattened gradient buffers, sent if it differs from that of the previous step."""
     BYE = 5
     """The sender has finished the run and knows that all workers have the last result."""
 
@@ -65,7 +65,7 @@ class Header(msgspec.Struct, frozen=True):
     check: int = 0  # The payload's checksum, or 0 if it has none.
 
     def pack(self) -> bytes:
-        """Encode to `HEADER.size` bytes."""
+        """Encode the frame header as `HEADER.size` bytes."""
         fields = (self.kind, self.shared, self.generation, self.piece, self.coverage, self.length, self.step)
         return seal(HEADER.pack(MAGIC, *fields, self.check, 0))
 
@@ -96,7 +96,7 @@ def unpack(data: bytes | bytearray | memoryview) -> Header:
     if magic != MAGIC:
         raise WireError(f"ring frame with magic {bytes(magic)!r}, expected {MAGIC!r}")
     if of_header != check(memoryview(data)[: -_CHECK.size]):
-        raise WireError("the header of a ring frame was damaged on its way")
+        raise WireError("the header of a ring frame was corrupted in transit")
     known = _KINDS.get(kind)
     if known is None:
         raise WireError(f"ring frame of unknown kind {kind}")

@@ -51,10 +51,10 @@ class LinkBroken(ReknitError):
 
 
 class Link:
-    """A link to the previous or the next worker of one generation.
+    """A connection to the previous or the next worker in the all-reduce ring.
 
-    A send is first attempted on the calling thread. If it would block, a sender thread, which is started on demand,
-    completes it. A slow peer therefore never blocks the caller.
+    A link lasts for one membership generation. A send is first attempted on the calling thread. If it would block, a
+    sender thread, which is started on demand, completes it. A slow peer therefore never blocks the caller.
     """
 
     def __init__(
@@ -110,7 +110,10 @@ class Link:
     # ------------------------------------------------------------------------------------------------ sending
 
     def send(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview | bytes = b"") -> int:
-        """Send a frame without blocking. The payload must not change until `done` reaches the returned ticket."""
+        """Send a frame to the ring neighbor without blocking, and return its sequence number (a ticket).
+
+        The payload must not be modified until `done` reaches that number.
+        """
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
         check = 0 if shared else frames.check_of(view)
@@ -134,7 +137,7 @@ class Link:
         return self._outgoing.chunk(size)
 
     def send_reserved(self, kind: Kind, step: int, piece: int, coverage: int, size: int) -> int:
-        """Send the payload that was written to the buffer from `reserve`, and return its ticket."""
+        """Send the payload that was written to the shared-memory buffer from `reserve`. Returns like `send`."""
         assert self._outgoing is not None
         self._outgoing.filled()
         header = memoryview(Header(kind, self.generation, step, piece, coverage, size, shared=True).pack())
@@ -214,14 +217,16 @@ class Link:
     # ---------------------------------------------------------------------------------------------- receiving
 
     def receive_header(self) -> Header:
-        """Wait for the next frame's header. A BYE frame raises `LinkBroken` with `orderly` set."""
+        """Receive the next frame header from the ring neighbor. Raises `LinkBroken` if the neighbor has finished."""
         self._receive(memoryview(self._header))
         try:
             header = frames.unpack(self._header)
         except WireError as error:
             raise LinkBroken(self.side, str(error)) from error
         if header.generation != self.generation:
-            raise LinkBroken(self.side, f"frame of generation {header.generation} in {self.generation}")
+            raise LinkBroken(
+                self.side, f"received a frame of generation {header.generation} in generation {self.generation}"
+            )
         if header.kind is Kind.BYE:
             raise LinkBroken(self.side, "finished", orderly=True)
         if header.shared and (self._incoming is None or not shared_memory.fits(header.length)):
@@ -252,7 +257,7 @@ class Link:
         return place
 
     def release(self) -> None:
-        """Release the buffer that `payload` returned."""
+        """Release the shared-memory buffer that `payload` returned, so that the sender can reuse it."""
         if self._incoming is not None and self._payload_is_shared:
             self._payload_is_shared = False
             self._incoming.release()
@@ -260,7 +265,7 @@ class Link:
     def _receive_checked(self, view: memoryview) -> None:
         self._receive(view)
         if frames.check_of(view) != self._check:
-            raise LinkBroken(self.side, "a payload was damaged on its way")
+            raise LinkBroken(self.side, "a payload was corrupted in transit")
 
     def _receive(self, view: memoryview) -> None:
         while view.nbytes:
@@ -275,7 +280,7 @@ class Link:
     # ------------------------------------------------------------------------------------------------ closing
 
     def bye(self, step: int) -> None:
-        """Send BYE after all queued frames, to signal that this worker has finished the run. Errors are ignored."""
+        """Notify the ring neighbor, after all queued frames, that this worker has finished. Errors are ignored."""
         with contextlib.suppress(LinkBroken):
             self.send(Kind.BYE, step, 0, 0)
             self.drain(5.0)
@@ -290,7 +295,7 @@ class Link:
             self._sock.shutdown(socket.SHUT_RD)
 
     def drain(self, seconds: float) -> bool:
-        """Wait until the kernel has accepted all frames. Return False on timeout, or if the link is aborted."""
+        """Wait until all queued frames are written to the socket. Returns False on timeout or after `abort`."""
         with self._cv:
             return self._cv.wait_for(lambda: self._aborted or not self._queue, seconds) and not self._aborted
 
@@ -321,7 +326,7 @@ class Link:
 
 @dataclasses.dataclass(slots=True)
 class _Frame:
-    """A frame in progress: the parts that remain to be sent, and the payload to copy to shared memory first."""
+    """A frame that is queued for sending: its unsent buffers, and any payload to copy to shared memory first."""
 
     parts: list[memoryview]
     shared_payload: memoryview | None = None

@@ -94,9 +94,9 @@ class Listener:
             threading.Thread(target=self._handshake, args=(sock, host), name="ring-hello", daemon=True).start()
 
     def _drop_one(self) -> None:
-        """Abort the oldest handshake of the host that has the most, so that idle connections cannot lock out peers."""
-        ((most, _),) = collections.Counter(self._pending.values()).most_common(1)
-        oldest = next(sock for sock, host in self._pending.items() if host == most)
+        """Abort the oldest pending handshake of the host with the most, so that one host cannot block other peers."""
+        ((busiest_host, _),) = collections.Counter(self._pending.values()).most_common(1)
+        oldest = next(sock for sock, host in self._pending.items() if host == busiest_host)
         del self._pending[oldest]
         with contextlib.suppress(OSError):
             oldest.shutdown(socket.SHUT_RDWR)
@@ -106,12 +106,12 @@ class Listener:
         try:
             return sock if self._tls is None else self._tls.accept(sock)
         except Refused as error:
-            now, what = time.monotonic(), (host, str(error))
+            now, rejection = time.monotonic(), (host, str(error))
             with self._lock:
                 self._logged = {logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL}
-                if what in self._logged or len(self._logged) >= _MAX_LOGGED:
+                if rejection in self._logged or len(self._logged) >= _MAX_LOGGED:
                     raise
-                self._logged[what] = now
+                self._logged[rejection] = now
             _log.warning("connection refused", host=host, reason=str(error))
             raise
 
@@ -148,12 +148,12 @@ class Listener:
         self._on_arrival()
 
     def take(self, purpose: str, generation: int, worker: str) -> Accepted | None:
-        """Claim the ring connection from a worker, or return None if it has not arrived yet."""
+        """Return the accepted ring connection from the given worker, or None if it has not connected yet."""
         with self._lock:
             return self._waiting.pop((purpose, generation, worker), None)
 
     def take_any(self, purpose: str) -> tuple[Hello, socket.socket] | None:
-        """Claim the oldest connection of a purpose other than the ring, or return None if there is none."""
+        """Return the oldest accepted connection for a purpose such as state transfer, or None if there is none."""
         with self._lock:
             for call in self._calls:
                 if call[0].purpose == purpose:
@@ -162,7 +162,7 @@ class Listener:
         return None
 
     def forget_before(self, generation: int) -> None:
-        """Reject connections for earlier generations from now on, and close those that are unclaimed."""
+        """Close waiting connections from membership generations before `generation`, and reject future ones."""
         with self._lock:
             self._oldest = max(self._oldest, generation)
             for key in [k for k in self._waiting if k[1] < self._oldest]:
@@ -172,7 +172,7 @@ class Listener:
                 call[1].close()
 
     def close(self) -> None:
-        """Stop listening and close all unclaimed connections."""
+        """Stop listening, and close all accepted connections that are still waiting to be used."""
         self._closed = True
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)

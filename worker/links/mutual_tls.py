@@ -31,7 +31,7 @@ from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key,
 from .peer_authentication import Connection, Refused, receive_message, send_message
 
 MAX_SEND = 1 << 20
-"""The most plaintext bytes that one send call encrypts. A frame with the ring's largest chunk fits."""
+"""Maximum number of plaintext bytes that one send call encrypts. The largest all-reduce chunk fits in one call."""
 _RECEIVE_BUFFER = 256 << 10
 _MAX_RECORD = 16 << 10  # TLS limits a record to this many plaintext bytes.
 _PLAIN, _ENCRYPTED = b"p", b"e"
@@ -51,16 +51,16 @@ class MutualTls:
 
     @classmethod
     def of(cls, context: RunContext) -> MutualTls | None:
-        """Return the configuration for a run, or None if the cluster is not secured."""
+        """Return the TLS configuration for a run, or None if the cluster is not secured."""
         return cls(context.endpoint.key, context.job, context.encrypt_links) if context.endpoint.key else None
 
     def connect(self, sock: socket.socket, transport: Connection) -> socket.socket:
-        """Perform the client's handshake. `transport` is `sock`, or a wrapper that applies the caller's timeout."""
+        """Perform the client side of the TLS handshake. `transport` is `sock` or a wrapper that adds a timeout."""
         offers = {name: _Handshake(mine, server=False) for name, mine in self._credentials().items()}
         reply = _request(transport, {name: handshake.step(b"") for name, handshake in offers.items()})
         handshake = offers.get(str(reply.get("authority")))
         if handshake is None:
-            raise Refused("the peer's key is of another cluster")
+            raise Refused("the peer's credentials belong to a different cluster")
         finished = handshake.step(reply.get("tls"))
         handshake.check_peer(self.job)
         reply = _request(transport, finished + handshake.write(_ENCRYPTED if self.encrypt else _PLAIN))
@@ -68,14 +68,14 @@ class MutualTls:
         return sock if plain else handshake.wrap(sock)
 
     def accept(self, sock: socket.socket) -> socket.socket:
-        """Perform the server's handshake. A client that is rejected receives the reason."""
+        """Perform the server side of the TLS handshake. A client that is rejected receives the reason."""
         try:
             offers, mine = receive_message(sock).get("tls"), self._credentials()
             if not isinstance(offers, dict):
-                raise Refused("no key was shown, and this cluster is secured")
+                raise Refused("no credentials were presented, but this cluster is secured")
             name = next((name for name in reversed(mine) if name in offers), None)
             if name is None:
-                raise Refused("the key is of another cluster, or was replaced by a rotation")
+                raise Refused("the credentials belong to a different cluster, or were replaced by a rotation")
             handshake = _Handshake(mine[name], server=True)
             send_message(sock, {"authority": name, "tls": handshake.step(offers[name])})
             handshake.step(receive_message(sock).get("tls"))
@@ -109,7 +109,7 @@ class _Handshake:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLCertVerificationError as error:
-            raise Refused(f"the key is not valid: {error.verify_message}") from None
+            raise Refused(f"the credentials are not valid: {error.verify_message}") from None
         except ssl.SSLError:
             raise _invalid_handshake() from None
         return self._outgoing.read()
@@ -121,9 +121,9 @@ class _Handshake:
         subject = dict(part[0] for part in certificate["subject"])
         name, peer_job = subject["commonName"], subject["organizationalUnitName"]
         if ("DNS", NODE_NAME) not in certificate["subjectAltName"]:
-            raise Refused(f"the key {name!r} is not one of a node")
+            raise Refused(f"the credentials {name!r} are not node credentials")
         if peer_job not in (ALL_JOBS, job):
-            raise Refused(f"the key {name!r} is for another job, {peer_job!r}")
+            raise Refused(f"the credentials {name!r} are for a different job, {peer_job!r}")
 
     def write(self, data: bytes) -> bytes:
         self._tls.write(data)
@@ -141,7 +141,7 @@ class _Handshake:
 
 
 def _invalid_handshake() -> Refused:
-    return Refused("the handshake does not belong to this connection: it is recorded, or was changed")
+    return Refused("the handshake does not belong to this connection: it was replayed or modified")
 
 
 def _request(transport: Connection, tls: object) -> dict[str, Any]:
@@ -180,7 +180,7 @@ class TlsSocket(socket.socket):
 
     @property
     def has_buffered_input(self) -> bool:
-        """Whether received data, or an error, is waiting in this object, where `poll` cannot see it."""
+        """Whether this TLS socket has buffered data or a pending error, which `poll` would not report."""
         with self._lock:
             return bool(self._failure or self._incoming.pending or self._session.pending())
 

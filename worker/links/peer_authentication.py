@@ -66,15 +66,15 @@ class Hello:
     to: str  # The server's name.
 
     def bytes(self) -> bytes:
-        """Return the canonical encoding, which both proofs cover."""
+        """Serialize the client's greeting to the bytes that both sides authenticate with an HMAC."""
         return msgpack_codec.pack(list(dataclasses.astuple(self)))
 
 
 def initiate(sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _name: b"") -> bool:
-    """Perform the client's handshake, and return whether the server accepted shared memory.
+    """Authenticate to a peer with the job's secret, and return whether the peer agreed to use shared memory.
 
-    The caller sets the timeout. `offer` sends a shared-memory segment to the named handoff socket and returns its
-    token, which is empty if that socket is unreachable.
+    The caller sets the timeout. `offer` sends a shared-memory segment to the named Unix socket and returns the token
+    that identifies it, which is empty if that socket is unreachable.
 
     Raises:
         Refused: The server rejected the client, or does not know the secret.
@@ -120,9 +120,9 @@ def accept(
     if hello.job != job:
         reason = f"this worker belongs to job {job!r}, not {hello.job!r}"
     elif hello.to != worker:
-        reason = f"this is {worker!r}, not {hello.to!r}"
+        reason = f"the connection was meant for {hello.to!r}, but reached {worker!r}"
     elif hello.generation < oldest_generation:
-        reason = f"generation {hello.generation} is over, this is {oldest_generation}"
+        reason = f"generation {hello.generation} is stale; the current generation is {oldest_generation}"
     if reason:
         send_message(sock, {"refused": reason})
         raise Refused(reason)
@@ -163,13 +163,13 @@ def receive_message(sock: Connection) -> dict[str, Any]:
     """Receive one handshake message. Raises `Refused` if it is malformed."""
     (length,) = _LENGTH.unpack(_receive_exactly(sock, _LENGTH.size))
     if length > _MAX_MESSAGE:
-        raise Refused("not a reknit hello")
+        raise Refused("received a message that is not a reknit handshake")
     try:
         message = msgpack_codec.unpack(_receive_exactly(sock, length))
     except WireError as error:
         raise Refused(str(error)) from error
     if not isinstance(message, dict) or not all(isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS):
-        raise Refused("not a reknit hello")
+        raise Refused("received a message that is not a reknit handshake")
     return message
 
 
@@ -178,6 +178,6 @@ def _receive_exactly(sock: Connection, count: int) -> bytes:
     while len(data) < count:
         part = sock.recv(count - len(data))
         if not part:
-            raise ConnectionResetError("closed during the hello")
+            raise ConnectionResetError("the connection was closed during the handshake")
         data += part
     return bytes(data)

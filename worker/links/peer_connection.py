@@ -33,11 +33,11 @@ SILENCE = 5.0
 ALIVE = 0.5
 """Seconds between the keepalive messages of a peer that has nothing else to send."""
 SLICE = 1 << 20
-"""The most bytes that one call sends or receives."""
+"""Maximum number of bytes that one socket call sends or receives."""
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
 _MAX_CONNECTIONS = 256
-"""The limit on concurrent connections of one purpose. Further clients are disconnected and try another worker."""
+"""Maximum number of concurrent connections per server. Further clients are disconnected and try another worker."""
 send = peer_authentication.send_message  # Messages have the same framing as those of the handshake.
 
 
@@ -46,7 +46,7 @@ class Broken(ReknitError):
 
 
 def spread(members: Sequence[Member], worker: str, turn: int = 0) -> list[Member]:
-    """Rotate `members` by a hash of `worker` plus `turn`, so that different workers contact different peers first."""
+    """Return `members` in a rotated order that depends on `worker` and `turn`, to spread the load across peers."""
     first = (zlib.crc32(worker.encode()) + turn) % max(1, len(members))
     return [*members[first:], *members[:first]]
 
@@ -56,20 +56,20 @@ def connect(
     greeting: Hello,
     secret: str,
     *,
-    given_up: Callable[[], bool],  # Polled while connecting. Returning True cancels the attempt.
+    cancelled: Callable[[], bool],  # Polled while connecting. Returning True cancels the attempt.
     made: Callable[[socket.socket], object],  # Receives each new socket, so that another thread can shut it down.
     tls: MutualTls | None = None,
 ) -> socket.socket:
     """Connect to a peer's listener and authenticate.
 
     Raises:
-        Broken: `given_up` returned True.
+        Broken: `cancelled` returned True.
         Refused: One end rejected the other.
         OSError: The connection failed or timed out.
     """
 
     def raise_if_cancelled() -> None:
-        if given_up():
+        if cancelled():
             raise Broken("the connection attempt was cancelled")
 
     sock = tcp.connect(peer.address, SILENCE, raise_if_cancelled, made)
@@ -88,20 +88,20 @@ def connect(
 
 
 def send_bytes(sock: socket.socket, view: memoryview, cut: Callable[[], bool] = lambda: False) -> None:
-    """Send raw bytes. The socket's timeout applies to each slice.
+    """Send a buffer over a peer connection. The socket's timeout applies to each send call separately.
 
     Raises:
         OSError: The connection failed, or the peer stopped reading.
-        Broken: `cut`, which is called before each slice, returned True.
+        Broken: The cancellation callback `cut`, which is called before each send, returned True.
     """
     while view.nbytes:
         if cut():
-            raise Broken("cut off")
+            raise Broken("the transfer was interrupted")
         view = view[sock.send(view[:SLICE]) :]
 
 
 def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
-    """Receive a message of at most `most` bytes.
+    """Receive a length-prefixed msgpack message from a peer. `most` is the size limit in bytes.
 
     Raises:
         Broken: The peer closed the connection or sent an invalid message.
@@ -111,7 +111,7 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
     receive_into(sock, memoryview(head))
     (length,) = _LENGTH.unpack(head)
     if length > most:
-        raise Broken(f"a message of {length} bytes, at most {most} were due")
+        raise Broken(f"received a message of {length} bytes, but the limit is {most}")
     data = bytearray(length)
     receive_into(sock, memoryview(data))
     try:
@@ -119,12 +119,12 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
     except WireError as error:
         raise Broken(str(error)) from error
     if not isinstance(message, dict):
-        raise Broken("not a message of this protocol")
+        raise Broken("received an invalid message")
     return message
 
 
 def receive_into(sock: socket.socket, view: memoryview, each: Callable[[memoryview], object] | None = None) -> None:
-    """Fill `view`, and call `each` with every part as it arrives, for example to hash it.
+    """Fill `view` with bytes from a socket, calling `each` on every received chunk, for example to hash it.
 
     Raises:
         Broken: The peer closed the connection before all bytes arrived.
@@ -154,7 +154,7 @@ def shutdown(sock: socket.socket | None) -> None:
 
 
 class SideServer:
-    """Serves the connections of one purpose, by calling `serve` on a separate thread for each."""
+    """Serves one kind of peer connection, such as file transfers, by calling `serve` on a thread per connection."""
 
     def __init__(self, purpose: str, serve: Callable[[socket.socket], None]) -> None:
         self._purpose, self._serve = purpose, serve
@@ -163,7 +163,7 @@ class SideServer:
         self._closed = False
 
     def arrived(self, listener: Listener) -> None:
-        """Start serving the connections of this purpose that the listener has accepted."""
+        """Start a handler thread for each connection to this server that `listener` has accepted."""
         while (taken := listener.take_any(self._purpose)) is not None:
             thread = threading.Thread(target=self._run, args=(taken[1],), name=f"ring-{self._purpose}", daemon=True)
             with self._lock:

@@ -33,7 +33,7 @@ from .frames import LARGE_PIECE
 CHUNK = LARGE_PIECE
 CHUNKS = 16
 MIN_PAYLOAD = 16 << 10
-"""Smaller payloads go through the socket, because sending the header would already be half of the work."""
+"""Minimum size in bytes of a payload that is sent through shared memory instead of the socket."""
 BATCH = 4
 """The number of chunks that the receiver releases together, because each release may wake the sender's thread."""
 
@@ -44,7 +44,7 @@ _NOTHING: Buffer = np.empty(0, np.uint8)
 _FD = struct.Struct("i")
 _TOKEN_SIZE = 16
 _MAX_UNCLAIMED = 32
-"""The number of segments that are kept until a client presents their token. Older ones are dropped."""
+"""Maximum number of received shared-memory segments that are kept while their senders authenticate."""
 
 
 def fits(size: int) -> bool:
@@ -53,7 +53,10 @@ def fits(size: int) -> bool:
 
 
 class Outgoing:
-    """The sender's end of a segment. It is not thread-safe. Raises `OSError` if shared memory is unavailable."""
+    """The sender's end of a shared-memory buffer between two workers on the same host. Not thread-safe.
+
+    Raises `OSError` if shared memory is unavailable.
+    """
 
     def __init__(self) -> None:
         self._memory = _NOTHING
@@ -67,22 +70,22 @@ class Outgoing:
             self._release_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         except (OSError, ValueError) as error:
             self.close()
-            raise OSError(f"no memory to share: {error}") from error
+            raise OSError(f"failed to create shared memory: {error}") from error
         self._free = CHUNKS
         self._next = 0
 
     @property
     def descriptors(self) -> list[int]:
-        """The descriptors to pass to the receiver. They are valid until `handed_over` is called."""
+        """The file descriptors that give the receiver access to the shared memory. Valid until `handed_over`."""
         return [self._memory_fd, self._release_fd]
 
     def handed_over(self) -> None:
-        """Close the memory's descriptor after the receiver has mapped the segment."""
+        """Close the file descriptor of the shared memory after the receiver has mapped it."""
         os.close(self._memory_fd)
         self._memory_fd = -1
 
     def chunk(self, size: int) -> Buffer | None:
-        """Return the buffer for the next payload of `size` bytes (at most `CHUNK`), or None if no chunk is free."""
+        """Return a shared-memory buffer of `size` bytes for the next payload, or None if all buffers are in use."""
         if not self._free:
             with contextlib.suppress(BlockingIOError):
                 self._free += os.eventfd_read(self._release_fd)
@@ -92,12 +95,12 @@ class Outgoing:
         return self._memory[at : at + size]
 
     def filled(self) -> None:
-        """Mark the buffer that `chunk` returned as written. The caller sends its header next."""
+        """Mark the shared-memory buffer that `chunk` returned as written, and advance to the next one."""
         self._free -= 1
         self._next = (self._next + 1) % CHUNKS
 
     def wait(self, sock: socket.socket) -> None:
-        """Block until a chunk may be free. Raises `OSError` if either end has closed the link's socket."""
+        """Block until the receiver releases a shared-memory buffer. Raises `OSError` if the connection closes."""
         poll = select.poll()
         poll.register(self._release_fd, select.POLLIN)
         # The receiver never sends on this socket, so it becomes readable only when it is closed.
@@ -108,7 +111,7 @@ class Outgoing:
             )
 
     def close(self) -> None:
-        """Close the descriptors. The memory is unmapped when its last view is released."""
+        """Close the sender's file descriptors. The shared memory is unmapped when its last view is released."""
         for fd in (self._memory_fd, self._release_fd):
             if fd >= 0:
                 os.close(fd)
@@ -117,7 +120,10 @@ class Outgoing:
 
 
 class Incoming:
-    """The receiver's end of a segment. It owns both descriptors, and raises `OSError` if they are invalid."""
+    """The receiver's end of a shared-memory buffer between two workers on the same host.
+
+    It takes ownership of both file descriptors, and raises `OSError` if they are invalid.
+    """
 
     def __init__(self, memory_fd: int, release_fd: int) -> None:
         self._memory = _NOTHING
@@ -129,19 +135,19 @@ class Incoming:
             self._memory = np.frombuffer(mmap.mmap(memory_fd, _SIZE, mmap.MAP_SHARED, mmap.PROT_READ), np.uint8)
         except (OSError, ValueError) as error:
             self.close()
-            raise OSError(f"memory of the peer cannot be shared: {error}") from error
+            raise OSError(f"failed to map the peer's shared memory: {error}") from error
         finally:
             os.close(memory_fd)
         self._next = 0
         self._unreported = 0
 
     def payload(self, size: int) -> Buffer:
-        """Return a read-only view of the next payload, which is valid until `release` is called."""
+        """Return a read-only view of the next payload in shared memory. It is valid until `release` is called."""
         at = self._next * CHUNK
         return self._memory[at : at + size]
 
     def release(self) -> None:
-        """Allow the sender to reuse the chunk of the current payload."""
+        """Allow the sender to reuse the shared-memory buffer that holds the current payload."""
         self._next = (self._next + 1) % CHUNKS
         self._unreported += 1
         if self._unreported == BATCH:
@@ -149,7 +155,7 @@ class Incoming:
             os.eventfd_write(self._release_fd, BATCH)
 
     def close(self) -> None:
-        """Close the descriptor. The memory is unmapped when its last view is released."""
+        """Close the receiver's file descriptor. The shared memory is unmapped when its last view is released."""
         if self._release_fd >= 0:
             os.close(self._release_fd)
         self._release_fd = -1
@@ -157,7 +163,7 @@ class Incoming:
 
 
 class HandoffSocket:
-    """The Unix socket on which a listener receives segments from clients on the same host."""
+    """The Unix socket on which a worker receives shared-memory file descriptors from peers on the same host."""
 
     def __init__(self) -> None:
         self.name = ""  # Empty after `close`, and on systems without abstract sockets.
@@ -171,7 +177,7 @@ class HandoffSocket:
             self.name = name
 
     def take(self, token: bytes) -> Incoming | None:
-        """Return the segment that a client sent with this token, or None if there is no valid one."""
+        """Return the shared-memory segment that a peer sent with `token`, or None if there is no valid one."""
         with self._lock:
             self._receive_pending()
             descriptors = self._unclaimed.pop(token, [])
@@ -184,7 +190,7 @@ class HandoffSocket:
             return None
 
     def close(self) -> None:
-        """Close the socket and all unclaimed descriptors."""
+        """Close the Unix socket and all shared-memory file descriptors that were received but never used."""
         with self._lock:
             self.name = ""
             if self._sock is not None:
@@ -214,13 +220,16 @@ class HandoffSocket:
 
 
 class Offer:
-    """The segment that a client offers during one hello handshake."""
+    """The shared-memory segment that a connecting worker offers to a peer on the same host."""
 
     def __init__(self) -> None:
         self.segment: Outgoing | None = None  # Held until the server has accepted or declined it.
 
     def __call__(self, name: str) -> bytes:
-        """Send a new segment to the named handoff socket. Return its token, or no bytes if sending fails."""
+        """Create a shared-memory segment and send it to the peer's Unix socket `name`.
+
+        Returns the random token that identifies the segment, or `b""` if sending fails.
+        """
         if not name:
             return b""
         token = secrets.token_bytes(_TOKEN_SIZE)
@@ -235,7 +244,7 @@ class Offer:
         return token
 
     def settle(self, *, taken: bool) -> Outgoing | None:
-        """Return the segment if the server has accepted it. Otherwise close it."""
+        """Return the offered shared-memory segment if the peer accepted it. Otherwise close it and return None."""
         segment, self.segment = self.segment, None
         if segment is not None and taken:
             segment.handed_over()

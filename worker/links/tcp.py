@@ -64,7 +64,7 @@ def connect(
             if ready(sock, select.POLLOUT, POLL_INTERVAL):
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             elif time.monotonic() > deadline:
-                raise TimeoutError(f"no answer from {target[0]} within {timeout:g} s")
+                raise TimeoutError(f"no response from {target[0]} within {timeout:g} s")
         if code not in (0, errno.EISCONN):
             raise ConnectionError(f"{errno.errorcode.get(code, '?')} (errno {code})")
         choose_congestion_control(sock)

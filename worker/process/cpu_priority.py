@@ -1,12 +1,12 @@
-"""Standing back: what nobody waits for takes processor time only where the training leaves some.
+"""Lowers the CPU priority of background work, so that it does not slow down training.
 
-A newcomer boots, builds its model, takes the state in and applies results, beside workers that train on the same host;
-those that teach and feed it have threads for that. Without this all of them take turns as equals, and a step of the
-others lasts as much longer: 0.15 to 0.3 s for 25 M parameters on two cores, 0.04 s with it.
+A joining worker starts up, builds its model and syncs the state while other workers train on the same host, and those
+workers run threads that send it the state. At equal priority, this added 0.15 to 0.3 s to a training step (25 M
+parameters, two cores). At lower priority it added 0.04 s.
 
-A thread that only ever serves others stands back for good (`stand_back`). A newcomer's process stands back as a whole
-until it is a member, if the system will let it come forward again: that needs CAP_SYS_NICE, or RLIMIT_NICE
-(`ulimit -e`), and for some seconds only: where all cores are busy it would hardly get in otherwise.
+A thread that only serves other workers lowers its priority permanently. A joining worker lowers the priority of its
+whole process until it is a member, but only if it can restore the priority afterward, which requires CAP_SYS_NICE or
+RLIMIT_NICE (`ulimit -e`). A timeout restores the priority so that the worker can still join when all cores are busy.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from pathlib import Path
 import psutil
 
 BY = 10
-"""Steps of niceness: about a tenth of the share of one that does not stand back."""
+"""Niceness increment for background work, which then gets about a tenth of the normal CPU share."""
 WHILE_LOADING = 5
-"""The same for whoever prepares for the next worker: a third of the share. It has the same work to do however
-long it takes, and until it is done a worker that is lost is missed for longer."""
-PATIENCE = 10.0
-"""Seconds that a process stands back at most: where all cores are busy it would not get in otherwise."""
+"""Niceness increment for preloading imports, which then gets about a third of the normal CPU share.
+
+It is smaller than the default because lost workers are replaced more slowly until preloading has finished.
+"""
+MAX_LOW_PRIORITY_SECONDS = 10.0
+"""Maximum seconds that a joining worker runs at low priority, so that it can join even if all cores are busy."""
 _CAP_SYS_NICE = 23
-_MOST = 19
+_MAX_NICE = 19
 _AUTOGROUP = Path("/proc/self/autogroup")
 
 _before: int | None = None
@@ -36,15 +38,15 @@ _timer: threading.Timer | None = None
 _lock = threading.Lock()
 
 
-def stand_back() -> None:
-    """Let this thread stand back until it ends."""
+def lower_thread_priority() -> None:
+    """Permanently lower the CPU priority of the calling thread."""
     thread = threading.get_native_id()
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, thread, _behind(os.getpriority(os.PRIO_PROCESS, thread)))
+        os.setpriority(os.PRIO_PROCESS, thread, _lowered(os.getpriority(os.PRIO_PROCESS, thread)))
 
 
-def may_return(nice: int) -> bool:
-    """True if this process may set its niceness back to `nice` after raising it."""
+def can_restore_priority(nice: int) -> bool:
+    """Return whether this process is permitted to restore its niceness to `nice` after raising it."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NICE)
     if soft == resource.RLIM_INFINITY or 20 - soft <= nice:
         return True
@@ -56,60 +58,63 @@ def may_return(nice: int) -> bool:
     return bool(int(capable, 16) >> _CAP_SYS_NICE & 1)
 
 
-def begin() -> bool:
-    """Let this process stand back, with all threads and children that it will have; False if it could not return."""
-    global _before, _timer  # noqa: PLW0603  # a process has one niceness
+def lower() -> bool:
+    """Temporarily lower the CPU priority of this process and its children.
+
+    Does nothing and returns False if the process lacks the permission to restore its priority.
+    """
+    global _before, _timer  # noqa: PLW0603 - The niceness is process-wide state.
     nice = os.getpriority(os.PRIO_PROCESS, 0)
-    if not may_return(nice):
+    if not can_restore_priority(nice):
         return False
     with _lock:
         _before = nice
-        _timer = threading.Timer(PATIENCE, end)
+        _timer = threading.Timer(MAX_LOW_PRIORITY_SECONDS, restore)
         _timer.daemon = True
-    _set(nice, _behind(nice))
+    _set(nice, _lowered(nice))
     _timer.start()
     return True
 
 
-def end() -> None:
-    """Come forward again; nothing happens in a process that does not stand back."""
+def restore() -> None:
+    """Restore the CPU priority of this process. Does nothing if the priority was not lowered."""
     global _before
     with _lock:
         before, _before = _before, None
         if _timer is not None:
             _timer.cancel()
     if before is not None:
-        _set(_behind(before), before)
+        _set(_lowered(before), before)
 
 
 @contextlib.contextmanager
-def stood_back() -> Iterator[None]:
-    """Let this process stand back a little, if it may come forward again; it leads a session of its own."""
+def lowered_priority() -> Iterator[None]:
+    """Slightly lower the CPU priority inside the block, if it can be restored. The process must be a session leader."""
     nice = os.getpriority(os.PRIO_PROCESS, 0)
-    if not may_return(nice):
+    if not can_restore_priority(nice):
         yield
         return
-    behind = min(_MOST, nice + WHILE_LOADING)
-    _set(nice, behind)
+    lowered = min(_MAX_NICE, nice + WHILE_LOADING)
+    _set(nice, lowered)
     try:
         yield
     finally:
-        _set(behind, nice)
+        _set(lowered, nice)
 
 
-def _behind(nice: int) -> int:
-    return min(_MOST, nice + BY)
+def _lowered(nice: int) -> int:
+    return min(_MAX_NICE, nice + BY)
 
 
 def _shift_group(by: int) -> None:
-    """Where sessions share the processor as groups, the group's own niceness counts; it has nothing to do with ours."""
+    """Adjust the niceness of the session's autogroup, which the kernel tracks separately from that of its threads."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         now = int(_AUTOGROUP.read_text().split()[-1])
-        _AUTOGROUP.write_text(str(max(-_MOST - 1, min(_MOST, now + by))))
+        _AUTOGROUP.write_text(str(max(-_MAX_NICE - 1, min(_MAX_NICE, now + by))))
 
 
 def _set(old: int, new: int) -> None:
-    """Change the niceness of all threads of this process and its children that have the old one."""
+    """Change the niceness from `old` to `new` for all threads of this process and its children."""
     _shift_group(new - old)
     processes = [psutil.Process()]
     with contextlib.suppress(psutil.Error):
@@ -119,6 +124,6 @@ def _set(old: int, new: int) -> None:
             threads = [int(p.name) for p in Path(f"/proc/{process.pid}/task").iterdir()]
             for thread in threads:
                 with contextlib.suppress(OSError):
-                    # one that stands back for good has another niceness, in a process that stands back too
+                    # Skip threads whose priority was lowered permanently. They have a different niceness.
                     if os.getpriority(os.PRIO_PROCESS, thread) == old:
                         os.setpriority(os.PRIO_PROCESS, thread, new)

@@ -10,25 +10,25 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Threads:
-    """A number of threads and where it comes from, in words."""
+    """A worker's number of intra-op threads, and an explanation of how it was chosen."""
 
     number: int
     why: str
 
 
-def choose_threads(asked: int, environ: Mapping[str, str]) -> Threads:
-    """Decide the intra-op threads of a worker: those asked for, else what OMP_NUM_THREADS says, else one.
+def choose_threads(requested: int, environ: Mapping[str, str]) -> Threads:
+    """Choose a worker's number of intra-op threads: the requested number, else OMP_NUM_THREADS, else 1.
 
-    The number of threads changes the bits of a gradient. So what nobody has asked for must not depend on cores or on
-    how many workers there are.
+    Gradients are only bitwise reproducible with the same thread count. The default must therefore not depend on the
+    number of cores or workers.
     """
-    if asked > 0:
-        return Threads(asked, "as asked")
-    # OMP_NUM_THREADS may be a list, one number a nesting level: the first is ours
-    said = environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
-    if said.isdecimal() and int(said) > 0:
-        return Threads(int(said), "OMP_NUM_THREADS")
-    return Threads(1, "the same for any number of workers, so that the weights are; --threads for more")
+    if requested > 0:
+        return Threads(requested, "set by --threads")
+    # OMP_NUM_THREADS can list one number per nesting level. The first is the outermost.
+    configured = environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
+    if configured.isdecimal() and int(configured) > 0:
+        return Threads(int(configured), "OMP_NUM_THREADS")
+    return Threads(1, "the default, which keeps results identical for any number of workers; use --threads for more")
 
 
 # -------------------------------------------------- Rank variables of an outer launcher, such as torchrun, MPI or Slurm
@@ -53,7 +53,7 @@ _NAMES = frozenset(
 _PREFIXES = ("TORCHELASTIC_", "SLURM_", "PMI_", "PMIX_", "OMPI_COMM_", "MV2_COMM_")
 _KEPT = frozenset(
     {
-        # who pays and where to put files: says nothing of ranks
+        # These describe the job and its directories, not ranks.
         "SLURM_JOB_ID",
         "SLURM_JOBID",
         "SLURM_JOB_NAME",
@@ -68,5 +68,5 @@ _KEPT = frozenset(
 
 
 def foreign_variables(names: Iterable[str]) -> tuple[str, ...]:
-    """Return those of the variable names that a worker must not see, sorted."""
+    """Return, sorted, the variable names that belong to an outer launcher and must be hidden from workers."""
     return tuple(sorted(n for n in names if n in _NAMES or (n.startswith(_PREFIXES) and n not in _KEPT)))

@@ -1,4 +1,4 @@
-"""What a worker says when the user's script raises: told before its door is shut, so that nobody has to guess."""
+"""Builds the failure report that a worker publishes, before it closes its connections, when the script raises."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGe
 
 
 class Left(SystemExit):
-    """This worker is out of the run: the process ends well, without the script's code after the loop."""
+    """Raised when this worker has left the run. The process exits with code 0 and skips the code after the loop."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(0)
@@ -17,15 +17,18 @@ class Left(SystemExit):
 
 
 class Interrupted(KeyboardInterrupt):
-    """The run was stopped: what a script does after Ctrl-C it does here too. Nobody's failure."""
+    """Raised in the script when the run is stopped, so that its Ctrl-C handling runs.
+
+    It does not count as a failure.
+    """
 
 
 _NOT_THE_SCRIPT = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
-"""Errors that say something of the job or the network, not of the user's script."""
+"""Errors that are caused by the job or the network rather than by the user's script."""
 
 
-def is_the_scripts(error: BaseException) -> bool:
-    """True if the error is the script's own; an exit is none, and what the job or the network did is not its fault."""
+def is_script_error(error: BaseException) -> bool:
+    """Return whether an exception is a failure of the user's script, rather than an exit or an infrastructure error."""
     return not isinstance(error, (SystemExit, Interrupted, *_NOT_THE_SCRIPT))
 
 
@@ -34,11 +37,11 @@ def failure(
     *,
     worker: str,
     incarnation: int,
-    step: int = -1,  # that it was at, -1: none
-    slot: int = -1,  # that was being computed, -1: none
+    step: int = -1,  # The current step; -1 if there is none.
+    slot: int = -1,  # The micro-batch index that was being computed; -1 if there is none.
     samples: tuple[int, ...] = (),
 ) -> WorkerFailed:
-    """Return the event that tells it."""
+    """Return the `WorkerFailed` event that reports an exception."""
     return WorkerFailed(
         worker=worker,
         incarnation=incarnation,
@@ -53,7 +56,7 @@ def failure(
 
 
 def one_line(error: BaseException) -> str:
-    """Return the last line of what an error says, without the hints that stand behind it."""
-    notes = getattr(error, "__notes__", ())  # hints: they stand behind what went wrong, and say what to do
+    """Return the last line of an exception's message, excluding its notes."""
+    notes = getattr(error, "__notes__", ())  # Notes hold the hints that follow the message.
     lines = [line.strip() for line in traceback.format_exception_only(error)]
     return next((line for line in reversed(lines) if line and line not in notes), type(error).__name__)

@@ -21,30 +21,30 @@ from reknit.runtime.errors import WireError
 
 ROOT = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
-_NO_LIMIT = 1 << 62  # version 1 has a number for it
+_NO_LIMIT = 1 << 62  # cgroup v1 represents "no limit" as a very large number.
 
 
 def free_memory(root: Path = ROOT, own: Path = OWN) -> int:
-    """Return the bytes that are left: of the machine, or of a control group that this process is in if that is less."""
+    """Return the available memory in bytes: the minimum over the machine and this process's cgroups."""
     return min([int(psutil.virtual_memory().available), *_left_in_groups(root, own)])
 
 
 def _left_in_groups(root: Path, own: Path) -> Iterator[int]:
-    """Yield what is left below each limit; files that are in memory are given back when it is needed elsewhere."""
-    for folder, limit, used, files in _groups(root, own):
+    """Yield the bytes available under each cgroup memory limit. Reclaimable page cache counts as available."""
+    for directory, limit, used, files in _groups(root, own):
         try:
-            most = int((folder / limit).read_text())
-            if most >= _NO_LIMIT:
+            max_bytes = int((directory / limit).read_text())
+            if max_bytes >= _NO_LIMIT:
                 continue
-            lines = (folder / "memory.stat").read_text().splitlines()
+            lines = (directory / "memory.stat").read_text().splitlines()
             cached = next((int(line.split()[1]) for line in lines if line.startswith(f"{files} ")), 0)
-            yield max(0, most - int((folder / used).read_text()) + cached)
+            yield max(0, max_bytes - int((directory / used).read_text()) + cached)
         except (OSError, ValueError):
-            continue  # no such controller here, or no limit (`max`)
+            continue  # The memory controller is missing, or the limit is `max`.
 
 
 def _groups(root: Path, own: Path) -> Iterator[tuple[Path, str, str, str]]:
-    """Yield the folders of all control groups around this process, with the names of the files in them."""
+    """Yield the directory of each cgroup that contains this process, with the names of its memory statistics."""
     try:
         lines = own.read_text().splitlines()
     except OSError:
@@ -54,7 +54,7 @@ def _groups(root: Path, own: Path) -> Iterator[tuple[Path, str, str, str]]:
         controllers, _, path = rest.partition(":")
         if number == "0" and not controllers:
             top, names = root, ("memory.max", "memory.current", "inactive_file")
-        elif "memory" in controllers.split(","):  # version 1
+        elif "memory" in controllers.split(","):  # cgroup v1
             top, names = root / "memory", ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
         else:
             continue
@@ -63,70 +63,70 @@ def _groups(root: Path, own: Path) -> Iterator[tuple[Path, str, str, str]]:
 
 
 # ------------------------------------------------------------------------------------------ Shared memory for snapshots
-#     agent:   memory = NodeMemory()                  `memory.paths` are told to each worker of the node
+#     agent:   memory = NodeMemory()                  passes `memory.paths` to each worker of the node
 #     worker:  file = MemoryFile(path)                see `memory_file`
 #
-#     file: one page that says what is there, written last · the flat state · what goes with it
+#     file layout: header page (written last) · flat state · remaining state
 #
-# The memory is the kernel's, not a file system's: no size limit as under /dev/shm, and it is given back when the agent
-# ends.
+# The files are anonymous (memfd), so the size limit of /dev/shm does not apply, and the kernel frees them when the
+# agent exits.
 
 
 HEAD = mmap.ALLOCATIONGRANULARITY
-"""Bytes before the state."""
+"""Size in bytes of the header that precedes the state in a snapshot file."""
 
 
 class Sealed(msgspec.Struct, frozen=True, kw_only=True):
-    """What a file holds."""
+    """The header of a complete in-memory snapshot."""
 
-    run: str  # id of the run
-    step: int  # steps committed in this state: the next step to run
-    chain: int  # result chain after them
-    generation: int  # in which the last of them was committed
-    size: int  # bytes of the flat state
-    rest: int  # bytes of what goes with it
-    hash: bytes  # xxh3-128 of both
+    run: str  # ID of the run.
+    step: int  # Number of committed steps, which is also the next step to run.
+    chain: int  # Rolling hash of the results of those steps.
+    generation: int  # Generation in which the last step was committed.
+    size: int  # Size of the flat state in bytes.
+    rest: int  # Size of the remaining state in bytes.
+    hash: bytes  # xxh3-128 of both parts.
 
 
-class Figures(TypedDict):
-    """Fields of a node's heartbeat."""
+class SnapshotMetrics(TypedDict):
+    """The fields of a node heartbeat that describe its in-memory snapshots."""
 
     copied: int
     copied_bytes: int
 
 
 class NodeMemory:
-    """The agent's side: it makes the files, and need do nothing else for them than live."""
+    """Creates the shared memory files for a node's snapshots. They exist for as long as the agent runs."""
 
     def __init__(self) -> None:
         self._files: list[int] = []
-        with contextlib.suppress(OSError):  # a system without: then there are no copies
+        with contextlib.suppress(OSError):  # Without memfd support there are no in-memory snapshots.
             self._files = [os.memfd_create("reknit-snapshot") for _ in range(2)]
 
     @property
     def paths(self) -> tuple[str, ...]:
-        """Where the workers of this node find them."""
+        """The paths at which this node's workers can open the snapshot files."""
         return tuple(f"/proc/{os.getpid()}/fd/{file}" for file in self._files)
 
-    def figures(self) -> Figures:
-        """Steps in the newest copy, -1 without one, and the memory that all take."""
+    def heartbeat_fields(self) -> SnapshotMetrics:
+        """Return the step of the latest snapshot (-1 if there is none) and the total memory used by snapshots."""
         steps = [sealed.step for file in self._files if (sealed := sealed_in(file)) is not None]
-        return Figures(
+        return SnapshotMetrics(
             copied=max(steps, default=-1), copied_bytes=sum(os.fstat(f).st_blocks for f in self._files) * 512
         )
 
 
 def seal(file: int, sealed: Sealed | None) -> None:
-    """Say what a file holds; None: nothing."""
-    said = msgpack_codec.encode(sealed) if sealed is not None else b""
-    os.pwrite(file, xxhash.xxh3_64_digest(said) + len(said).to_bytes(2) + said, 0)
+    """Write the header of a snapshot file. None marks the file as holding no valid snapshot."""
+    encoded = msgpack_codec.encode(sealed) if sealed is not None else b""
+    os.pwrite(file, xxhash.xxh3_64_digest(encoded) + len(encoded).to_bytes(2) + encoded, 0)
 
 
 def sealed_in(file: int) -> Sealed | None:
-    """What a file holds, None if that is nothing."""
+    """Return the header of a snapshot file, or None if the file holds no valid snapshot."""
     head = os.pread(file, HEAD, 0)
-    said = head[10 : 10 + int.from_bytes(head[8:10])]
-    if said and xxhash.xxh3_64_digest(said) == head[:8]:
+    encoded = head[10 : 10 + int.from_bytes(head[8:10])]
+    if encoded and xxhash.xxh3_64_digest(encoded) == head[:8]:
         with contextlib.suppress(WireError):
-            return msgpack_codec.decode(said, Sealed)
+            return msgpack_codec.decode(encoded, Sealed)
     return None

@@ -22,7 +22,7 @@ class MixedModesError(UsageError):
 
 
 def on_select_ring(convert: Callable[[str], None]) -> None:
-    """Register the function that converts this rank into a ring worker."""
+    """Register the function to call when the script selects ring mode, which turns this rank into a ring worker."""
     global _convert, _rank_pid
     _convert, _rank_pid = convert, os.getpid()
 

@@ -1,6 +1,6 @@
-"""Lists the objects that are reachable from given ones.
+"""Traverses the Python objects that are reachable from a set of root objects.
 
-This is the only object walker. It follows stored attributes and container items, and never evaluates a property.
+The traversal follows stored attributes and container items, and never evaluates a property.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from .script_snapshot import is_the_users
+from .script_snapshot import is_user_file
 
 _MAX_OBJECTS = 2_000
 _MAX_ITEMS = 100  # Per container.
@@ -25,7 +25,7 @@ def is_user_class(kind: type) -> bool:
     if kind.__module__ == "__main__":
         return True
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return isinstance(file, str) and is_the_users(file)
+    return isinstance(file, str) and is_user_file(file)
 
 
 def walk(

@@ -1,10 +1,11 @@
-"""Which installed packages a script imports, for the process that the next worker is forked from.
+"""Records the installed packages that a script imports, so that a forkserver can preload them for later workers.
 
-    begin()         before anything is done for the script
-    keep(file)      once it has come to its steps
-    read(file)      the agent: what can be loaded ahead of time
+    begin()         in the worker, before the script starts
+    keep(file)      in the worker, when the script reaches its training loop
+    read(file)      in the agent, to get the modules to preload
 
-A package may read the environment when it is imported. So what the script has changed there goes along, as digests.
+A package may read environment variables on import, so digests of the variables that the script changed are recorded
+too.
 """
 
 from __future__ import annotations
@@ -28,24 +29,24 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 
 from . import script_snapshot
-from .script_snapshot import is_the_users
+from .script_snapshot import is_user_file
 
 _before: dict[str, str] = {}
 _loaded: frozenset[str] = frozenset()
 _ENVIRONMENT_EVENTS = frozenset({"os.putenv", "os.unsetenv"})
 _LOG = "reknit.runtime.log"
-_OURS = "reknit."
+_REKNIT_PREFIX = "reknit."
 _NEVER_PRELOADED = ("reknit.transformers", "reknit.lightning")  # Importing them configures the worker.
 
 
 class Imports(msgspec.Struct, frozen=True):
-    """What a script had imported when it began to train."""
+    """The modules that a script had imported when it started training."""
 
-    modules: tuple[str, ...]  # of installed packages, in the order in which their import began
-    own: tuple[str, ...]  # packages of the script's own
+    modules: tuple[str, ...]  # Modules of installed packages, in the order in which their import started.
+    own: tuple[str, ...]  # The user's own packages.
     taken: tuple[str, ...]  # Packages that import or subclass a reknit class or function. They are never preloaded.
-    argv: tuple[str, ...]  # sys.argv
-    environment: dict[str, str]  # variables that have changed since the start of the process -> digest of the value now
+    argv: tuple[str, ...]  # The script's `sys.argv`.
+    environment: dict[str, str]  # Digest of each environment variable that changed since the process started.
     omitted: str = ""  # Why `modules` ends early, if it does.
     unseeded: int = 0
     """How many of `modules` were imported before `random` was seeded. These may draw numbers from it at import."""
@@ -86,14 +87,14 @@ class _ImportRecorder:
 
 
 def random_key() -> object:
-    """Return the state of `random` without its position. It changes on seeding, and otherwise every 624 draws."""
+    """Return a value that identifies the seed of `random`. It also changes after every 624 draws."""
     return random.getstate()[1][:-1]
 
 
 def _importing_library() -> bool:
     """Return whether the calling thread is executing the top level of an installed module."""
     return any(
-        frame.f_globals.get("__name__") != "__main__" and not is_the_users(frame.f_code.co_filename)
+        frame.f_globals.get("__name__") != "__main__" and not is_user_file(frame.f_code.co_filename)
         for frame, _ in traceback.walk_stack(inspect.currentframe())
         if frame.f_code.co_name == "<module>"
     )
@@ -121,7 +122,7 @@ def record_import_order(rank_variables: Iterable[str], is_distributed: Callable[
 
 
 def stop_recording() -> None:
-    """Undo `record_import_order`."""
+    """Stop recording the order of the script's imports."""
     global _recorder  # noqa: PLW0603 - A process runs one script.
     # Another thread may be iterating over the list, so it is replaced rather than changed.
     sys.meta_path = [finder for finder in sys.meta_path if finder is not _recorder]
@@ -129,14 +130,14 @@ def stop_recording() -> None:
 
 
 def begin() -> None:
-    """Remember what is loaded, and the environment."""
-    global _before, _loaded  # a process has one of each
+    """Record the loaded modules and the environment before the script starts."""
+    global _before, _loaded  # This state is process-wide.
     _before, _loaded = dict(os.environ), frozenset(sys.modules)
 
 
 @contextmanager
 def launcher_changes() -> Iterator[None]:
-    """Do not attribute changes of the environment inside this block to the script."""
+    """Context manager whose changes to environment variables are not recorded as changes made by the script."""
     earlier = dict(os.environ)
     yield
     for name in earlier.keys() - os.environ.keys():
@@ -145,7 +146,7 @@ def launcher_changes() -> Iterator[None]:
 
 
 def keep_with_script(sources: str) -> dict[str, str]:
-    """Keep script and imports for those who come later, once it has come to its work; return the script's digests."""
+    """Save the script's source and imports for later workers, and return the digests of the source files."""
     texts = script_snapshot.loaded()
     script_snapshot.keep(Path(sources), texts)
     keep(beside(sources))
@@ -153,7 +154,7 @@ def keep_with_script(sources: str) -> dict[str, str]:
 
 
 def keep(file: Path) -> None:
-    """Write down what the script has imported, unless another worker has; nothing if `begin` was not called."""
+    """Write the script's imports to a file, unless another worker already has or `begin` was not called."""
     if not _loaded or file.exists():
         return
     names = tuple(name for name, module in list(sys.modules.items()) if name not in _loaded and installed(name, module))
@@ -161,9 +162,9 @@ def keep(file: Path) -> None:
     if (log := sys.modules.get(_LOG)) is not None and log.IMPORTED_RICH and _LOG in names:
         names = tuple(dict.fromkeys((_LOG, *names)))
     names = tuple(name for name in names if name not in _NEVER_PRELOADED)
-    own = tuple(dict.fromkeys(name.partition(".")[0] for name in of_the_user(dict(sys.modules))))
+    own = tuple(dict.fromkeys(name.partition(".")[0] for name in user_modules(dict(sys.modules))))
     new = [(name, sys.modules[name]) for name in names]
-    taken = tuple(dict.fromkeys(name.partition(".")[0] for name, module in new if _has_ours(module)))
+    taken = tuple(dict.fromkeys(name.partition(".")[0] for name, module in new if _references_reknit(module)))
     now = dict(os.environ)
     changed = {
         name: digest(now.get(name)) for name in _before.keys() | now.keys() if _before.get(name) != now.get(name)
@@ -173,7 +174,7 @@ def keep(file: Path) -> None:
         imports = _as_recorded(imports, _recorder)
         stop_recording()
     draft = file.with_name(f"{file.name}.{os.getpid()}")
-    with suppress(OSError):  # a full disk: then the next worker imports for itself
+    with suppress(OSError):  # If the disk is full, later workers start without preloading.
         draft.write_bytes(msgpack_codec.encode(imports))
         draft.rename(file)
     draft.unlink(missing_ok=True)
@@ -209,12 +210,12 @@ def _is_extension(name: str, installed_modules: set[str]) -> bool:
 
 
 def beside(sources: str) -> Path:
-    """Return the file for them, beside that of the script as it was."""
+    """Return the path of the recorded imports, which is next to the snapshot of the script's source."""
     return Path(f"{sources}.imports")
 
 
 def read(file: Path) -> Imports | None:
-    """Return what `keep` has written; None if there is nothing yet."""
+    """Read the imports that `keep` recorded. Returns None if the file does not exist yet or is invalid."""
     try:
         found: Imports = msgpack_codec.decode(file.read_bytes(), Imports)
     except (OSError, WireError):
@@ -223,32 +224,32 @@ def read(file: Path) -> Imports | None:
 
 
 def digest(value: str | None) -> str:
-    """Name a variable's value without telling it; empty if it has none."""
+    """Return the SHA-256 digest of an environment variable's value, or an empty string if it is unset."""
     return "" if value is None else hashlib.sha256(os.fsencode(value)).hexdigest()
 
 
 def installed(name: str, module: object) -> bool:
-    """True for a module of an installed package: neither of Python, nor the script's own."""
+    """Return whether a module belongs to an installed package, rather than to the standard library or the user."""
     if name.partition(".")[0] in sys.stdlib_module_names or not isinstance(module, ModuleType):
         return False
     file = vars(module).get("__file__")
-    return isinstance(file, str) and not is_the_users(file)
+    return isinstance(file, str) and not is_user_file(file)
 
 
-def _has_ours(module: ModuleType) -> bool:
+def _references_reknit(module: ModuleType) -> bool:
     """Return whether a library module holds a class or function of reknit, or a subclass of such a class."""
-    if module.__name__.startswith(_OURS) or module.__name__ == "reknit":
+    if module.__name__.startswith(_REKNIT_PREFIX) or module.__name__ == "reknit":
         return False
-    # by its type: `isinstance` asks the value for its class, and tensorboard's flags then read the command line
+    # Use `type()`, because `isinstance` reads `__class__`, which makes TensorBoard's flags parse the command line.
     types = [value for value in vars(module).values() if issubclass(type(value), type | FunctionType)]
     return any(
-        str(part.__module__).startswith(_OURS)
+        str(part.__module__).startswith(_REKNIT_PREFIX)
         for value in types
         for part in (value.__mro__ if isinstance(value, type) else (value,))
     )
 
 
-def of_the_user(modules: Mapping[str, object]) -> tuple[str, ...]:
-    """Return names of modules that are the user's own."""
+def user_modules(modules: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the names of the modules that are the user's own code."""
     files = ((name, vars(module).get("__file__")) for name, module in modules.items() if isinstance(module, ModuleType))
-    return tuple(name for name, file in files if isinstance(file, str) and is_the_users(file))
+    return tuple(name for name, file in files if isinstance(file, str) and is_user_file(file))

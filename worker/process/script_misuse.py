@@ -1,6 +1,7 @@
-"""What a script should do otherwise: refused in the first steps of a run, said once later.
+"""Reports incorrect use of ring mode by a script: as an error early in a run, and as a one-time warning later.
 
-A run that has trained for hours is not ended by advice; one that begins should not train what nobody meant.
+A new run should not train something that the author did not intend, but a warning should not stop a run that has
+trained for hours.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ import sys
 from reknit.runtime.errors import UnsupportedInRingMode
 
 EARLY = 10
-"""Steps at the beginning of a run in which a script is refused: later it has trained for too long."""
+"""Number of steps at the start of a run during which misuse raises an error instead of printing a warning."""
 
-_said: set[str] = set()
+_warned: set[str] = set()
 
 
 def print_notice(text: str) -> None:
@@ -20,15 +21,15 @@ def print_notice(text: str) -> None:
     print(f"reknit: {text}", file=sys.stderr, flush=True)  # noqa: T201
 
 
-def tell(key: str, text: str) -> None:
-    """Say something once in the life of this process, in the worker's log."""
-    if key not in _said:
-        _said.add(key)
+def warn_once(key: str, text: str) -> None:
+    """Print a warning to the worker's log, at most once per process for each `key`."""
+    if key not in _warned:
+        _warned.add(key)
         print_notice(text)
 
 
 def refuse(step: int, key: str, text: str, *, hint: str) -> None:
-    """Refuse what would train something else than the script says. Raises UsageError: in the first steps of a run."""
+    """Raise `UnsupportedInRingMode` during the first steps of a run; after that, print a warning once."""
     if step < EARLY:
         raise UnsupportedInRingMode(text, hint=hint)
-    tell(key, f"{text}; {hint}")
+    warn_once(key, f"{text}; {hint}")

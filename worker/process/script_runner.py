@@ -17,7 +17,7 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
-from .liveness_lock import Lifeline
+from .liveness_lock import LivenessLock
 
 _MAIN_PROCESS: type = type(multiprocessing.current_process())
 """multiprocessing's private class of the main process. The forkserver imports this module, and is a main process."""
@@ -131,13 +131,13 @@ def _load_spec(main: ModuleType, spec: importlib.machinery.ModuleSpec | None, mi
 
 @dataclass(frozen=True, slots=True)
 class WorkerSpec:
-    """What to run and how."""
+    """The script to run in a worker process, and the settings of that process."""
 
-    worker: str  # id
-    context: str  # the WorkerContext as JSON, for `REKNIT_WORKER`
-    script: str  # path, or module name
-    args: tuple[str, ...]  # the user's, untouched
-    module: bool  # `script` is a module's name
-    threads: int  # intra-op threads
-    lifeline: Lifeline | None = None  # to be held for life; the agent waits for it
-    behind: bool = False  # stand back until it is a member
+    worker: str  # The worker ID.
+    context: str  # The `WorkerContext` as JSON, for `REKNIT_WORKER`.
+    script: str  # Path of the script, or a module name.
+    args: tuple[str, ...]  # The user's arguments, unmodified.
+    module: bool  # Whether `script` is a module name.
+    threads: int  # Number of intra-op threads.
+    lifeline: LivenessLock | None = None  # The liveness lock that the worker holds and the agent waits on.
+    low_priority: bool = False  # Whether to run at lower CPU priority until the worker is a member.

@@ -1,9 +1,9 @@
-"""The script and the modules it was made of, as they were when the run began: a worker that comes later runs the same.
+"""Snapshots the source of the script and the user's modules, so that workers that start later run the same code.
 
-    sources.keep(file)              the first worker of a node, once its script has come to its steps
-    sources.use(file)               a later one, before its script begins
+    keep(file, texts)      in the node's first worker, when the script reaches its training loop
+    use(file)              in a later worker, before the script starts
 
-Modules are those of the user's: loaded from a file that belongs neither to Python nor to an installed package.
+A module is the user's if its file belongs neither to the standard library nor to an installed package.
 """
 
 from __future__ import annotations
@@ -28,38 +28,46 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 
 _LARGEST = 4 << 20
-"""Bytes of a module from which on it is data rather than a script."""
-_OURS = tuple(Path(folder).resolve() for name in ("reknit", "reknit.worker") for folder in sys.modules[name].__path__)
+"""Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data."""
+_from_snapshot: dict[str, bytes] = {}
+"""The source that this process runs, for each file that has changed on disk since the snapshot was taken."""
+_REKNIT_DIRS = tuple(
+    Path(directory).resolve() for name in ("reknit", "reknit.worker") for directory in sys.modules[name].__path__
+)
 
 
 def loaded() -> dict[str, bytes]:
-    """Return file -> text of the script, first, and of the user's modules that are loaded."""
+    """Return the source of the script and of the user's loaded modules by path, with the script first."""
     texts: dict[str, bytes] = {}
     main = sys.modules.get("__main__")
     for module in (main, *list(sys.modules.values())):
         file = getattr(module, "__file__", None)
-        if isinstance(file, str) and file.endswith(".py") and (module is main or is_the_users(file)):
+        if isinstance(file, str) and file.endswith(".py") and (module is main or is_user_file(file)):
             with suppress(OSError):
                 path = Path(file).absolute()
-                if path.stat().st_size <= _LARGEST:
+                if str(path) in _from_snapshot:
+                    texts.setdefault(str(path), _from_snapshot[str(path)])
+                elif path.stat().st_size <= _LARGEST:
                     texts.setdefault(str(path), path.read_bytes())
     return texts
 
 
 def digests(texts: Mapping[str, bytes]) -> dict[str, str]:
-    """Return name -> digest, the script's first; a path counts from where the script lies: nodes keep it elsewhere."""
+    """Return a digest for each source file. Paths are relative to the script, whose location can differ by node."""
     if not texts:
         return {}
-    home = Path(next(iter(texts))).parent
+    script_dir = Path(next(iter(texts))).parent
     return {
-        os.path.relpath(file, home): xxhash.xxh3_64_hexdigest(b"\n".join(text.split())) for file, text in texts.items()
+        os.path.relpath(file, script_dir): xxhash.xxh3_64_hexdigest(b"\n".join(text.split()))
+        for file, text in texts.items()
     }
 
 
 def keep(file: Path, texts: Mapping[str, bytes]) -> None:
-    """Keep texts in this file, unless another worker has; it is there whole or not at all."""
+    """Atomically write the source snapshot to a file, unless another worker has already written it."""
     draft = file.with_name(f"{file.name}.{os.getpid()}")
-    with suppress(OSError):  # a full disk: then later workers read what lies there, and are compared
+    # If the disk is full, later workers load the current files, and their digests are compared.
+    with suppress(OSError):
         draft.write_bytes(msgpack_codec.pack({os.fsencode(name): text for name, text in texts.items()}))
         with suppress(FileExistsError):
             os.link(draft, file)
@@ -67,19 +75,23 @@ def keep(file: Path, texts: Mapping[str, bytes]) -> None:
 
 
 def use(file: Path) -> tuple[str, ...]:
-    """Let this process load script and modules as they were kept. Returns files that have changed since."""
+    """Make this process load the script and the user's modules from the snapshot.
+
+    Returns the files that have changed.
+    """
     try:
         texts = {os.fsdecode(name): text for name, text in msgpack_codec.unpack(file.read_bytes()).items()}
     except (OSError, WireError):
         return ()
-    changed = {name: text for name, text in texts.items() if _now(name) != text}
+    changed = {name: text for name, text in texts.items() if _current_source(name) != text}
     if changed:
+        _from_snapshot.update(changed)
         sys.meta_path.insert(0, _Finder(changed))
-        io.open_code = _opener(io.open_code, changed)  # type: ignore[assignment] # by which runpy reads a script
+        io.open_code = _opener(io.open_code, changed)  # type: ignore[assignment] # The script is read through this function.
     return tuple(changed)
 
 
-def _now(file: str) -> bytes | None:
+def _current_source(file: str) -> bytes | None:
     try:
         return Path(file).read_bytes()
     except OSError:
@@ -87,13 +99,15 @@ def _now(file: str) -> bytes | None:
 
 
 @functools.cache
-def is_the_users(file: str) -> bool:
-    """True for a file that belongs neither to Python nor to an installed package."""
+def is_user_file(file: str) -> bool:
+    """Return whether a file is the user's code, rather than part of the standard library or an installed package."""
     path = Path(file).absolute()
     paths = sysconfig.get_paths()
     installed = {paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    inside = any(path.is_relative_to(folder) for folder in installed)
-    return not inside and "site-packages" not in path.parts and not any(map(path.resolve().is_relative_to, _OURS))
+    inside = any(path.is_relative_to(directory) for directory in installed)
+    return (
+        not inside and "site-packages" not in path.parts and not any(map(path.resolve().is_relative_to, _REKNIT_DIRS))
+    )
 
 
 def _opener(before: Callable[[str], IO[bytes]], texts: Mapping[str, bytes]) -> Callable[[str], IO[bytes]]:
@@ -105,13 +119,13 @@ def _opener(before: Callable[[str], IO[bytes]], texts: Mapping[str, bytes]) -> C
 
 
 class _Finder(MetaPathFinder):
-    """Finds modules where they are, and gives those that have changed as they were."""
+    """An import finder that loads modules from the source snapshot if their files have changed."""
 
     def __init__(self, texts: Mapping[str, bytes]) -> None:
         self._texts = texts
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """See `importlib.abc.MetaPathFinder`."""
+        """Return a spec that loads the module from the snapshot, or None if its file is unchanged."""
         spec = PathFinder.find_spec(name, path, target)
         files = [spec.origin] if spec is not None and spec.origin else list(self._missing(name, path))
         for file in files:
@@ -121,24 +135,24 @@ class _Finder(MetaPathFinder):
         return None
 
     def _missing(self, name: str, path: Sequence[str] | None) -> Iterator[str]:
-        """Where a module lay whose file is gone."""
+        """Yield the paths at which a module whose file has been deleted could have been stored."""
         last = name.rpartition(".")[2]
-        for folder in sys.path if path is None else path:
-            yield str(Path(folder, last, "__init__.py"))
-            yield str(Path(folder, f"{last}.py"))
+        for directory in sys.path if path is None else path:
+            yield str(Path(directory, last, "__init__.py"))
+            yield str(Path(directory, f"{last}.py"))
 
 
 class _Loader(SourceFileLoader):
-    """Gives a module as it was, and heeds no bytecode that was made of it since."""
+    """Loads a module from the source snapshot, ignoring any cached bytecode."""
 
     def __init__(self, name: str, path: str, text: bytes) -> None:
         super().__init__(name, path)
         self._text = text
 
-    def get_code(self, fullname: str) -> CodeType:  # noqa: ARG002 - the loader's signature
-        """See `importlib.abc.InspectLoader`."""
+    def get_code(self, fullname: str) -> CodeType:  # noqa: ARG002 - The loader interface requires it.
+        """Compile the module's source from the snapshot."""
         return compile(self._text, self.path, "exec", dont_inherit=True)
 
     def get_data(self, path: str) -> bytes:
-        """See `importlib.abc.ResourceLoader`."""
+        """Return the snapshot's source for the module's own path, and read other paths from disk."""
         return self._text if path == self.path else super().get_data(path)

@@ -1,7 +1,7 @@
-"""SIGTERM in a worker: it leaves at a step boundary. A handler that the script has set is called as well.
+"""Handles SIGTERM in a worker, which then leaves at the next step boundary. The script's own handler also runs.
 
-A script sets its own to save and to leave (`told = True`, a `break` in the loop), and so do libraries. That replaces
-ours, and a worker that was asked to leave would not; so `keep` looks before each step, and puts ours in front.
+Scripts and libraries often install a SIGTERM handler to save and exit. That replaces reknit's handler, so the worker
+would not leave gracefully. Before each step, `keep` therefore reinstalls reknit's handler and chains the script's.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from types import FrameType
 from typing import Any
 
 _leave: Callable[[], None] | None = None
-_scripts: Any = None
-"""The script's own handler; None: it has none."""
+_script_handler: Any = None
+"""The script's own SIGTERM handler, or None if it has not installed one."""
 _inside = False
 _pid = 0
 
 
 def take(leave: Callable[[], None]) -> None:
-    """Call `leave` on SIGTERM from now on; processes that the script forks end as they would without us."""
+    """Install a SIGTERM handler that calls `leave`. Processes that the script forks do not inherit it."""
     global _leave, _pid
     _leave, _pid = leave, os.getpid()
     signal.signal(signal.SIGTERM, _handle)
@@ -30,29 +30,33 @@ def take(leave: Callable[[], None]) -> None:
 
 
 def keep() -> None:
-    """See that SIGTERM still reaches us; does nothing where there is no launcher, or off the main thread."""
-    global _scripts  # noqa: PLW0603 - as above
-    if _leave is None or _signal.getsignal(signal.SIGTERM) is _handle:  # the public one raises and catches an error
+    """Reinstall reknit's SIGTERM handler if the script replaced it, and chain to the script's handler.
+
+    Has no effect outside the main thread or without `reknit run`.
+    """
+    global _script_handler  # noqa: PLW0603 - Signal handlers are process-wide.
+    # `signal.getsignal` is slower, because it raises and catches an exception internally.
+    if _leave is None or _signal.getsignal(signal.SIGTERM) is _handle:
         return
     now = signal.getsignal(signal.SIGTERM)
-    if now is None:  # set by native code, which could not be called
+    if now is None:  # Native code installed the handler, so it cannot be chained.
         return
     with suppress(ValueError):
         signal.signal(signal.SIGTERM, _handle)
-        _scripts = now
+        _script_handler = now
 
 
 def scripts() -> bool:
-    """Return whether the script has a handler of its own."""
-    return callable(_scripts)
+    """Return whether the script has installed its own SIGTERM handler."""
+    return callable(_script_handler)
 
 
 def spare() -> None:
-    """Let this process outlive SIGTERM, but not those that it forks: for who has workers, where all get the signal."""
+    """Ignore SIGTERM in this process but not in its children, so that a forkserver survives a node-wide SIGTERM."""
     own, signals = os.getpid(), {signal.SIGTERM}
 
     def before() -> None:
-        if os.getpid() == own:  # the functions here are inherited, too
+        if os.getpid() == own:  # Children inherit these fork hooks.
             signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 
     def in_parent() -> None:
@@ -69,8 +73,8 @@ def spare() -> None:
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
-    global _inside  # noqa: PLW0603 - as above
-    if _inside or _leave is None:  # called by the script's handler, as the one that was there before
+    global _inside  # noqa: PLW0603 - Signal handlers are process-wide.
+    if _inside or _leave is None:  # The script's handler has chained back to this one.
         return
     if os.getpid() != _pid:  # The signal reached a forked child before its fork handlers had run.
         _forget()
@@ -79,15 +83,15 @@ def _handle(number: int, frame: FrameType | None) -> None:
     _inside = True
     try:
         _leave()
-        if callable(_scripts):
-            _scripts(number, frame)
+        if callable(_script_handler):
+            _script_handler(number, frame)
     finally:
         _inside = False
 
 
 def _forget() -> None:
-    """In a process that the script forks (a DataLoader's workers)."""
-    global _leave  # noqa: PLW0603 - as above
+    """Restore the script's SIGTERM behavior in a forked child, such as a DataLoader worker."""
+    global _leave  # noqa: PLW0603 - Signal handlers are process-wide.
     _leave = None
     if signal.getsignal(signal.SIGTERM) is _handle:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL if _scripts is None else _scripts)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL if _script_handler is None else _script_handler)

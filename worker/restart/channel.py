@@ -17,7 +17,7 @@ _MAX_MESSAGE_BYTES = 128 * 1024
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):
-    """Agent to rank: run the script."""
+    """Message from the agent that tells an idle rank process to run the training script."""
 
     environment: dict[str, str]  # Added to the environment of the process.
     local_rank: int
@@ -27,37 +27,37 @@ class Start(msgspec.Struct, frozen=True, tag=True):
 
 
 class RingConfirmed(msgspec.Struct, frozen=True, tag=True):
-    """Agent to rank: the job is in ring mode."""
+    """Message from the agent that confirms to a rank that the job runs in ring mode."""
 
 
 class Select(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: the script selected a mode."""
+    """Message that tells the agent which training mode (ring or restart) a rank's script has selected."""
 
     mode: Literal["restart", "ring"]
     reason: str
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: a periodic report."""
+    """Periodic message that gives the agent a rank's Python stack and tells it whether the rank is stalled."""
 
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None
 
 
 class Raised(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: the script raised an exception, and the process is about to exit."""
+    """Message that tells the agent that a rank's script raised an exception and is about to exit."""
 
     error: RankError
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: the script uses ``reknit.State``. The agent answers with ``Attached``."""
+    """Message that tells the agent that a rank's script uses ``reknit.State``. The reply is ``Attached``."""
 
 
 class Attached(msgspec.Struct, frozen=True, tag=True):
-    """Agent to rank: what ``State`` needs to know."""
+    """Message from the agent that gives a rank the snapshot files and checkpoint settings for ``reknit.State``."""
 
-    generation: int  # Of this attempt.
+    generation: int  # The generation of this attempt.
     files: dict[str, str]  # The path of each snapshot file on this node, by name.
     address: str  # Where the agent serves these files.
     checkpoint_steps: int
@@ -65,41 +65,41 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
 
 
 class HoldFile(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: keep the snapshot file whose descriptor is sent with this message."""
+    """Message that asks the agent to keep the attached snapshot file open, so that it survives a restart."""
 
     name: str
 
 
 class ReleaseFile(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: a snapshot file is no longer needed."""
+    """Message that tells the agent that a rank no longer needs a snapshot file."""
 
     name: str
 
 
 class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: publish this event."""
+    """Message that asks the agent to publish that a checkpoint was committed or has failed."""
 
     event: CheckpointCommitted | CheckpointFailed
 
 
 class Looping(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: whether the script is in ``state.loop()``, where it answers ``StopRequested``."""
+    """Message that tells the agent whether a rank is inside ``state.loop()``, where it can save before stopping."""
 
     looping: bool
 
 
 class StopRequested(msgspec.Struct, frozen=True, tag=True):
-    """Agent to rank: save at a step boundary with all other ranks, then answer with ``ReadyToStop``."""
+    """Message from the agent that asks a rank to save at a step boundary and then reply with ``ReadyToStop``."""
 
     leaving: bool  # This node leaves the job.
 
 
 class ReadyToStop(msgspec.Struct, frozen=True, tag=True):
-    """Rank to agent: the state is saved, and the rank waits for its stop signal."""
+    """Message that tells the agent that a rank has saved its state and is waiting for the stop signal."""
 
 
 class SignalSent(msgspec.Struct, frozen=True, tag=True):
-    """Agent to rank: the stop signal has been sent."""
+    """Message from the agent that tells a rank that its stop signal has been sent."""
 
 
 Message = (
@@ -110,28 +110,28 @@ Message = (
 _to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.
 
 planned_stop = threading.Event()
-"""Set in a rank that answers ``StopRequested`` at a step boundary, and therefore expects the stop signal."""
+"""Set once this rank has saved its state for a graceful stop, and therefore expects the stop signal."""
 
 
 def set_agent(channel: socket.socket | None) -> None:
-    """Remember or forget this rank's end of its channel."""
+    """Set the socket through which this rank communicates with its agent, or clear it with ``None``."""
     _to_agent.clear()
     if channel is not None:
         _to_agent[os.getpid()] = channel
 
 
 def to_agent() -> socket.socket | None:
-    """Return the channel to the agent, or ``None`` if this process is not a rank in restart mode."""
+    """Return the socket to this rank's agent, or ``None`` if this process is not a rank in restart mode."""
     return _to_agent.get(os.getpid())
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
-    """Return both ends of a channel. Messages are atomic, so a stopped process cannot block the reader."""
+    """Create the socket pair for messages between the agent and a rank. Each message is delivered atomically."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def send(channel: socket.socket, message: Message, descriptors: Sequence[int] = ()) -> None:
-    """Send a message, with copies of open file descriptors.
+    """Send a message between the agent and a rank, optionally with open file descriptors attached.
 
     Raises:
         OSError: If the other end is closed.

@@ -61,7 +61,7 @@ def rank_environment(
 
 
 def uses_agent_store(world: WorldChanged) -> bool:
-    """Return whether the agent hosts the store of an attempt. Otherwise the script's rank 0 hosts it.
+    """Return whether the agent hosts the ``TCPStore`` for the ranks. Otherwise the script's rank 0 hosts it.
 
     A single process may spawn its own ranks and choose its own port. If the agent claimed to host the store, those
     ranks would all wait for a server on that port.

@@ -1,4 +1,4 @@
-"""Where the output of a rank goes: ``--log-dir``, ``--redirects``, ``--tee`` and the filters, as in torchrun.
+"""Routes the output of ranks according to ``--log-dir``, ``--redirects``, ``--tee`` and filters, as in torchrun.
 
 The log directory has torchrun's layout::
 
@@ -27,14 +27,14 @@ _MAX_BACKLOG_BYTES = 4 << 20
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Route:
-    """The destinations of one stream of one rank."""
+    """Whether a rank's stdout or stderr goes to a log file, to the console, or to both."""
 
     file: bool  # The stream is written to the rank's log file.
     console: bool  # The stream is shown. If it is also written to a file, each line gets a prefix.
 
 
 def route(options: RankOptions, local_rank: int, stream: int) -> Route:
-    """Return the destinations of a stream (1 is stdout, 2 is stderr)."""
+    """Return where a rank's stdout (``stream=1``) or stderr (``stream=2``) should be written."""
 
     def selected(masks: Mapping[int, int]) -> bool:
         return options.log_dir != os.devnull and bool(masks.get(local_rank, masks.get(-1, 0)) & stream)
@@ -58,7 +58,7 @@ class LogDirectory:
         self._path: Path | None = None
 
     def of_rank(self, restart_count: int, local_rank: int) -> Path | None:
-        """Create and return the directory of a rank, or return ``None`` if the root is ``/dev/null``."""
+        """Create and return a rank's log directory, or return ``None`` if the log root is ``/dev/null``."""
         if self._root == os.devnull:
             return None
         if self._path is None:
@@ -83,7 +83,7 @@ class Writer:
 
     @property
     def full(self) -> bool:
-        """Whether the caller should stop reading output for a while, which blocks the ranks that write more."""
+        """Whether too much output is queued, in which case the caller should pause reading from the ranks."""
         return self._backlog > _MAX_BACKLOG_BYTES
 
     def write(self, destination: int | Path, data: bytes) -> None:
@@ -94,7 +94,7 @@ class Writer:
             self._changed.notify_all()
 
     def flush(self) -> None:
-        """Wait until everything has been written."""
+        """Wait until all queued output has been written."""
         with self._changed:
             self._changed.wait_for(lambda: not self._queue)
 
@@ -125,7 +125,7 @@ def _write(destination: int | Path, data: bytes) -> None:
 
 
 class RankStream:
-    """Distributes one stream of one rank.
+    """Forwards a rank's stdout or stderr to the console and to log files.
 
     Args:
         write: Queues data for a destination.
@@ -151,7 +151,7 @@ class RankStream:
             write(file, b"")
 
     def __call__(self, data: bytes) -> None:
-        """Distribute a chunk of output. An empty chunk marks the end of the stream."""
+        """Forward a chunk of a rank's output to the console and log files. An empty chunk signals EOF."""
         if self._file is None:
             if self._console is not None:
                 self._write(self._console, data)

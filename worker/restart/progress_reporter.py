@@ -41,10 +41,10 @@ def _distributed(name: str) -> Any:
 
 
 class ProgressReporter:
-    """Reports the stack, stalls and the use of ``torch.distributed`` four times per second.
+    """A thread that reports a rank's Python stack and stalled collectives to the agent four times per second.
 
     Args:
-        agent: The channel to the agent.
+        agent: The socket to the agent.
         stall_after: Seconds without a collective after which the rank counts as stalled.
         on_started_up: Called once, from the thread, when the script seems to have finished its imports.
     """
@@ -65,13 +65,13 @@ class ProgressReporter:
         self._active_reports = 0
 
     def start(self) -> None:
-        """Start the thread. It receives no signals and does not appear in ``threading.enumerate()``."""
+        """Start the progress reporting thread. It receives no signals and is not in ``threading.enumerate()``."""
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         _thread.start_new_thread(self._run, ())
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def stop(self) -> None:
-        """Stop reporting. When this returns, the thread makes no further call into torch."""
+        """Stop reporting progress to the agent. After this returns, the reporting thread no longer calls torch."""
         with self._reporting:
             self._stopped = True
 

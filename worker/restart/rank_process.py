@@ -1,4 +1,4 @@
-"""The life of a rank process: wait for a rank, then run the script as ``python -u script.py`` would under torchrun.
+"""The entry point of a rank process, which waits for its rank and then runs the script as torchrun would.
 
 If the script selects ring mode, the process becomes a ring worker and continues in the functions of ``RingMode``.
 """
@@ -73,7 +73,7 @@ def main(
     os.environ[WORKER] = order.context
     os.environ[RANK] = order.worker
     context = from_env(WORKER, WorkerContext)
-    process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
+    process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
     script_runner.become_main_process()
     script_runner.reseed()
     for descriptor in (agent.fileno(), stdout.fileno(), stderr.fileno()):
@@ -100,7 +100,7 @@ def main(
 
 
 class _Rank:
-    """A running script, until it exits or selects ring mode."""
+    """Runs the training script in a rank process, and switches to ring mode if the script selects it."""
 
     def __init__(
         self,

@@ -20,15 +20,15 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
 
     Raises:
         OSError: If the connection fails.
-        ReknitError: If nobody listens there, or authentication fails.
+        ReknitError: If the connection is refused, or authentication fails.
     """
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
     hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
-    return peer_connection.connect(peer, hello, context.secret, given_up=bool, made=id, tls=MutualTls.of(context))
+    return peer_connection.connect(peer, hello, context.secret, cancelled=bool, made=id, tls=MutualTls.of(context))
 
 
 def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryview]) -> None:
-    """Store the concatenation of ``contents`` on the other node, and wait for its confirmation."""
+    """Send a snapshot file to another node's agent, and wait for the acknowledgment."""
     peer_connection.send(connection, {"put": name, "size": sum(map(len, contents))})
     for piece in contents:
         peer_connection.send_bytes(connection, memoryview(piece))
@@ -36,13 +36,13 @@ def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryv
 
 
 def get(connection: socket.socket, name: str, offset: int, target: memoryview) -> None:
-    """Fill ``target`` from a file on the other node."""
+    """Read a byte range of a snapshot file on another node into ``target``."""
     peer_connection.send(connection, {"get": name, "offset": offset, "size": len(target)})
     peer_connection.receive_into(connection, target)
 
 
 def serve(connection: socket.socket, hold: Callable[[str, int], None], borrow: Callable[[str], int]) -> None:
-    """Answer requests until the connection ends, which raises.
+    """Serve requests to store and read snapshot files. Raises an exception when the connection closes.
 
     Args:
         connection: An authenticated connection.

@@ -17,12 +17,12 @@ from reknit.runtime.prctl import die_with_parent
 
 
 def serve(listener: socket.socket) -> NoReturn:
-    """Serve a new, empty store on a listening socket until the process is killed."""
+    """Serve a new, empty ``TCPStore`` on a listening socket until the process is killed."""
     die_with_parent(os.getppid())
     # Slurm signals every process of a job. The ranks may need the store to save a checkpoint.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    process_title.be("reknit store: torch.distributed's rendezvous store")
+    process_title.set_title("reknit store: torch.distributed's rendezvous store")
     # Scripts that never connect, such as those in ring mode, should not pay for another import of torch.
     select.select([listener], [], [])
     host, port = listener.getsockname()[:2]

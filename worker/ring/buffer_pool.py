@@ -1,4 +1,4 @@
-"""Reuses the flat buffers that hold slots and results."""
+"""A pool of the flat buffers that hold micro-batch gradients and all-reduce results."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from reknit.worker.collective.flat_layout import Shape
 from .tasks import Result
 
 _RESERVE = 2
-"""The number of free buffers to keep while catch-up streams hold results."""
+"""The number of free buffers to keep while results are being streamed to joining workers."""
 
 
 class BufferPool:
-    """The free buffers of one worker. They all have the size of the shape that was requested last."""
+    """A pool of reusable gradient buffers, all of which have the size of the most recently requested layout."""
 
     def __init__(self, shape: Shape, lock: threading.Condition) -> None:
         self._shape = shape
@@ -24,7 +24,7 @@ class BufferPool:
         self._free: list[Buffer] = []
 
     def take(self, shape: Shape | None = None) -> Buffer:
-        """Return an uninitialized buffer of this shape, or of the shape that was requested last."""
+        """Return an uninitialized gradient buffer with the given layout, or with the last requested layout."""
         with self._lock:
             if shape is not None and shape is not self._shape:
                 self._shape = shape
@@ -37,7 +37,7 @@ class BufferPool:
             self._free += (buffer for buffer in buffers if buffer.nbytes == self._shape.nbytes)
 
     def preallocate(self) -> None:
-        """Fill up the reserve with buffers whose pages are mapped, so that the training thread has no page faults."""
+        """Allocate and touch spare buffers in advance, so that the training thread incurs no page faults."""
         for _ in range(_RESERVE):
             with self._lock:
                 if len(self._free) >= _RESERVE:
@@ -47,7 +47,7 @@ class BufferPool:
             self.give(buffer)
 
     def release(self, result: Result) -> None:
-        """Reuse the buffer of a result that the protocol no longer needs, unless it is still being sent."""
+        """Return the buffer of an all-reduce result to the pool, or defer that if it is still being sent."""
         with self._lock:
             if result.sending:
                 result.released = True
@@ -55,7 +55,7 @@ class BufferPool:
                 self.give(result.buffer)
 
     def sent(self, result: Result) -> None:
-        """Reuse the buffer of a result that a catch-up stream has sent, if it is unneeded and the reserve is low."""
+        """Recycle a result buffer that was sent to a joining worker, if it is unused and the pool is low."""
         with self._lock:
             if result.released and not result.sending:
                 result.released = False

@@ -10,7 +10,7 @@ from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointReque
 FINAL_WRITE_TIMEOUT = 5.0
 """Seconds for which a worker waits after the run until the final checkpoint is on disk."""
 FINAL_UPLOAD_TIMEOUT = 3600.0
-"""The same limit for an object store, which may be slow. The final checkpoint is all that remains of the run."""
+"""Seconds to wait for the upload of the final checkpoint to an object store, which may be slow."""
 _AGREEMENT_SHARE = 0.5
 _WRITE_SHARE = 0.9
 
@@ -28,7 +28,7 @@ class CheckpointPolicy:
 
 
 class LeaveCheckpoint:
-    """Tracks the checkpoint that a leaving worker waits for, because it may be the last worker with those steps.
+    """Tracks the checkpoint that a leaving worker waits for, so that no training progress is lost.
 
     The worker waits for up to half of the grace period until the ring has agreed on a checkpoint, and for most of the
     rest until the checkpoint is on disk. It leaves anyway if that takes longer or if the checkpoint fails.
@@ -45,7 +45,7 @@ class LeaveCheckpoint:
         self._storage_failed = False
 
     def leave_requested(self, now: float, step: int) -> None:
-        """Start the grace period, with `step` steps committed."""
+        """Start the grace period of a worker that was asked to leave after `step` committed steps."""
         if self._leave_step < 0:
             self._leave_step, self._leave_time = step, now
 
@@ -57,11 +57,11 @@ class LeaveCheckpoint:
             self._grace = FINAL_UPLOAD_TIMEOUT if self._policy.uploads else FINAL_WRITE_TIMEOUT
 
     def was_cancelled(self, checkpoint: str) -> bool:
-        """Return whether a checkpoint has ended without a storage error, so that another one can replace it."""
+        """Return whether a checkpoint has ended without a storage error, so that a new one can be attempted."""
         return checkpoint == self._latest_ended and not self._storage_failed
 
     def observe(self, event: Event) -> None:
-        """Apply an event of the checkpoint service."""
+        """Update the progress of the awaited checkpoint from a requested, committed or failed event."""
         if isinstance(event, CheckpointFailed | CheckpointCommitted):
             self._latest_ended = event.checkpoint
             self._storage_failed = isinstance(event, CheckpointFailed) and bool(event.worker)
@@ -78,20 +78,20 @@ class LeaveCheckpoint:
                 self.failed = self._storage_failed  # If only a writer was lost, the service requests it again.
 
     def is_due(self, now: float, step: int) -> bool:
-        """Return whether the worker still waits for the ring to agree on a checkpoint of `step` steps."""
+        """Return whether the leaving worker still waits for the ring to agree on a checkpoint of `step` steps."""
         return self._waits(now, _AGREEMENT_SHARE) and self.saved < step
 
     def is_unwritten(self, now: float) -> bool:
-        """Return whether the steps before the request to leave are unsaved, or the worker may still have to write."""
+        """Return whether the leaving worker must still wait for a checkpoint to be written."""
         return self._waits(now, _WRITE_SHARE) and (self.saved < self._leave_step or bool(self._requested))
 
     def is_urgent(self, now: float) -> bool:
-        """Return whether too little of the grace period is left to wait for joining workers."""
+        """Return whether the leaving worker has too little of its grace period left to wait for joining workers."""
         deadline = self._leave_time + _AGREEMENT_SHARE * self._grace
         return self._policy.enabled and self._leave_step >= 0 and now >= deadline
 
     def remaining(self, now: float) -> float:
-        """Return the seconds for which the worker may still wait until an agreed checkpoint is on disk."""
+        """Return how many more seconds the leaving worker may wait for its checkpoint to be written."""
         return self._leave_time + _WRITE_SHARE * self._grace - now if self._waits(now, _WRITE_SHARE) else 0.0
 
     def _waits(self, now: float, share: float) -> bool:
@@ -100,7 +100,7 @@ class LeaveCheckpoint:
 
 
 class OfflineSchedule:
-    """Applies the run's checkpoint intervals while the broker, and therefore the checkpoint service, is unreachable.
+    """Decides when a checkpoint is due while the broker, and therefore the checkpoint service, is unreachable.
 
     Attributes:
         writing: The offline checkpoints that this worker has started and has not yet committed or failed.
@@ -116,7 +116,7 @@ class OfflineSchedule:
         self._saved_before_leaving = False
 
     def restart(self, now: float, step: int, *, leaving: bool = False) -> None:
-        """Start the next interval, because a checkpoint of ``step`` steps was taken or restored."""
+        """Start the next checkpoint interval, because a checkpoint of ``step`` steps was taken or restored."""
         self._step, self._time = step, now
         self._saved_before_leaving |= leaving
 

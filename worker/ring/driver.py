@@ -21,8 +21,7 @@ from reknit.events import Terms, WorkerRefused
 from reknit.runtime.errors import RefusedByJob
 from reknit.sampling.sample_order import SampleSchedule
 from reknit.worker.collective.flat_layout import Shape
-from reknit.worker.links.connect_neighbours import WorldMoved
-from reknit.worker.process import cpu_priority
+from reknit.worker.links.connect_neighbors import WorldMoved
 from reknit.worker.process.liveness_lock import note_generation
 
 from . import events as ev
@@ -40,16 +39,16 @@ _T = TypeVar("_T")
 
 
 class Network:
-    """Receives the effects that concern connections. `RingThread` overrides these methods, which must not block."""
+    """The interface through which the ring protocol controls connections. Its methods must not block."""
 
     def abort_links(self, before: int | None) -> None:
-        """See `AbortLinks`."""
+        """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
 
     def restart_catch_up(self) -> None:
-        """See `RestartCatchUp`."""
+        """Make a worker that is catching up with the run start over with a new copy of the training state."""
 
     def stream_result(self, result: Result) -> None:
-        """Queue a committed result on the catch-up streams that this worker serves."""
+        """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
 
 
 class RingDriver:
@@ -90,13 +89,13 @@ class RingDriver:
         self._loss_of = loss_of
 
     def send(self, event: ev.Event) -> None:
-        """Pass an event to the protocol, and perform its effects. Any thread may call this."""
+        """Pass an event to the ring protocol, and perform the resulting side effects. This is thread-safe."""
         with self.lock:
             self.state.handle(event, time.monotonic())
             self._perform_effects()
 
     def next_task(self) -> Task:
-        """Wait for the training thread's next task. Raises the error that has ended the protocol, if any."""
+        """Wait for the training thread's next task, and return it. Raises the protocol's fatal error, if any."""
         with self.lock:
             while True:
                 task = self.state.next_task(time.monotonic())
@@ -108,7 +107,7 @@ class RingDriver:
                 self.lock.wait()
 
     def next_operation(self) -> op.Operation:
-        """Wait for the ring thread's next operation."""
+        """Wait for the next network operation that the ring thread must perform, and return it."""
         with self.lock:
             while True:
                 operation = self.state.next_operation(time.monotonic())
@@ -122,18 +121,18 @@ class RingDriver:
         self.send(ev.PhaseEntered(phase))
 
     def is_audited(self, step: int, slot: int) -> bool:
-        """Return whether the training thread must send `SlotAudited` for this slot."""
+        """Return whether a micro-batch is computed redundantly in this step, so its digests must be reported."""
         with self.lock:
             return self.state.audit.covers(step, slot)
 
     def offer_state(self, copy: StateCopy) -> bool:
-        """Pass a received copy of the state to the protocol, and return whether the protocol has accepted it."""
+        """Pass training state that a peer has sent to the ring protocol, and return whether it was accepted."""
         with self.lock:
             self.send(ev.StateReceived(copy))
             return self.state.pending_load is copy
 
     def publish_refusal(self, reason: str) -> None:
-        """Notify the job that this worker cannot take part."""
+        """Publish a `WorkerRefused` event with the reason why this worker cannot take part in the job."""
         self.sink.post(WorkerRefused(worker=self.worker, incarnation=self.state.incarnation, reason=reason))
 
     def refuse(self, reason: str) -> None:
@@ -142,7 +141,7 @@ class RingDriver:
         self.send(ev.Failed(RefusedByJob(reason)))
 
     def interrupted(self) -> bool:
-        """Return whether operations on the current ring must stop waiting. This does not take the lock."""
+        """Return whether a membership change or a shutdown has interrupted the current ring. Takes no lock."""
         return self.state.interrupted
 
     def wait_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
@@ -151,7 +150,7 @@ class RingDriver:
             return bool(self.lock.wait_for(condition, timeout))
 
     def wait_in_ring(self, query: Callable[[], _T | None]) -> _T:
-        """Wait until a query returns a value. Raises `WorldMoved` if the protocol is interrupted first."""
+        """Wait until `query` returns a value. Raises `WorldMoved` on a membership change or a shutdown."""
         with self.lock:
             while not self.state.interrupted:
                 if (value := query()) is not None:
@@ -160,12 +159,12 @@ class RingDriver:
         raise WorldMoved("the membership changed while the ring was waiting for the training thread")
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait for the next change or notification."""
+        """Block until the ring protocol's state changes, `notify` is called, or the timeout expires."""
         with self.lock:
             self.lock.wait(timeout)
 
     def notify(self) -> None:
-        """Wake all waiting threads, because something outside the protocol has changed."""
+        """Wake all threads that wait on this driver, so that they check their conditions again."""
         with self.lock:
             self.lock.notify_all()
 
@@ -197,7 +196,6 @@ class RingDriver:
                     self.ledger.resend()
                 case op.EnterGeneration(generation):
                     note_generation(generation)
-                    cpu_priority.end()
                 case op.AbortLinks(before):
                     self.network.abort_links(before)
                 case op.RestartCatchUp():
@@ -220,7 +218,7 @@ def _config(context: WorkerContext, slots: int) -> Config:
 
 
 def checkpoint_policy(context: RunContext) -> CheckpointPolicy:
-    """Extract the checkpoint settings that the protocol needs."""
+    """Return the checkpoint settings of a run that the ring protocol needs."""
     return CheckpointPolicy(
         enabled=bool(context.checkpoint_dir),
         uploads=is_address(context.checkpoint_dir),

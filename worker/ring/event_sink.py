@@ -17,7 +17,7 @@ from .step_timeline import StepTrace
 
 
 class EventSink:
-    """Discards everything. A script that runs without a launcher uses this sink."""
+    """The base class for publishing a worker's events. It discards them, as needed for a run without a launcher."""
 
     @property
     def offline(self) -> bool:
@@ -28,16 +28,16 @@ class EventSink:
         """Publish an event durably and in order, as soon as the broker is reachable. This does not block."""
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
-        """Publish a ledger record, and call `stored` on any thread once the broker has stored it."""
+        """Publish a record of committed steps, and call `stored` (on any thread) once the broker has stored it."""
         stored()
 
     def span(
-        self, name: str, began: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
+        self, name: str, started: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
     ) -> None:
         """Record a span of a trace. The times are seconds on the monotonic clock."""
 
     def step(self, step_trace: StepTrace) -> None:
-        """Record this worker's spans of a sampled step."""
+        """Record the trace spans of a training step that was sampled for tracing."""
 
     def trace_checkpoint(self, checkpoint: str, trace: str) -> None:
         """Set the trace in which the writes of a checkpoint are recorded. Any thread may call this."""
@@ -47,7 +47,7 @@ _DEADLINE = 30.0
 
 
 class BusEventSink(EventSink):
-    """Publishes through the bus thread. A separate thread waits for the acknowledgments of ledger records.
+    """Publishes a worker's events and sample ledger records to the broker, and records its trace spans.
 
     Args:
         join_start: The time at which the script asked to join, in nanoseconds since the epoch.
@@ -69,7 +69,7 @@ class BusEventSink(EventSink):
         return not self._bus.connected
 
     def post(self, event: Event, *, trace: str = "") -> None:
-        """Publish an event through the outbox. Events of a join or of a checkpoint are also added to its trace."""
+        """Queue an event for publishing, and add it to the trace of the worker's join or of a checkpoint."""
         match event:
             case WorkerRegistered():
                 trace = self._start_join_trace()
@@ -77,7 +77,7 @@ class BusEventSink(EventSink):
                 trace = self._join_trace
                 now = time.time_ns()
                 synced = now - int(seconds * 1e9)
-                telemetry.add(trace, "worker.learn", self._join_start, synced)
+                telemetry.add(trace, "worker.sync", self._join_start, synced)
                 telemetry.add(trace, "worker.catch_up", synced, now, attributes={"step": event.step})
             case CheckpointWritten() | CheckpointFailed():
                 trace = self._trace_write(event)
@@ -93,8 +93,10 @@ class BusEventSink(EventSink):
             return ""
         now = time.time_ns()
         if isinstance(event, CheckpointWritten):
-            began = now - int(event.seconds * 1e9)
-            telemetry.add(trace, "checkpoint.write", began, now, attributes={"file": event.file, "bytes": event.bytes})
+            started = now - int(event.seconds * 1e9)
+            telemetry.add(
+                trace, "checkpoint.write", started, now, attributes={"file": event.file, "bytes": event.bytes}
+            )
         else:
             telemetry.add(trace, "checkpoint.write", now, now, error=event.reason)
         return trace
@@ -112,35 +114,35 @@ class BusEventSink(EventSink):
         return self._join_trace
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
-        """Publish a ledger record, and call `stored` on the ledger thread once the broker has stored it."""
+        """Publish a record of committed steps, and call `stored` on a background thread once it is stored."""
         self._records.put((record, stored))
 
     def span(
-        self, name: str, began: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
+        self, name: str, started: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
     ) -> None:
-        """Record a finished span. This worker's first commit also ends the trace of its join."""
+        """Record a finished trace span. The span of this worker's first commit also ends the trace of its join."""
         traces, offset = [trace], time.time() - time.monotonic()
         if name == "ring.first_commit":
             if not telemetry.same(self._join_trace, trace):
                 traces.append(self._join_trace)
             self._join_trace = ""
         for parent in traces:
-            begin, end = (int((seconds + offset) * 1e9) for seconds in (began, ended))
+            begin, end = (int((seconds + offset) * 1e9) for seconds in (started, ended))
             telemetry.add(parent, name, begin, end, error=error, attributes=attributes)
 
     def step(self, step_trace: StepTrace) -> None:
-        """Record a sampled step. All workers derive the same trace ID from the step, so they need no coordination."""
+        """Record the spans of a traced training step, under a trace ID that all workers derive independently."""
         attributes: dict[str, str | int | float | bool] = {"step": step_trace.step, "generation": step_trace.generation}
         name = f"{self._run}/{step_trace.step}/{step_trace.generation}"
-        root = telemetry.Root("step", at=step_trace.began, attributes=attributes, named=name)
+        root = telemetry.Root("step", at=step_trace.started, attributes=attributes, named=name)
         if step_trace.opens:
             root.end()
         for phase in step_trace.phases:
             slot: dict[str, str | int | float | bool] = {"slot": phase.slot} if phase.slot >= 0 else {}
-            telemetry.add(root.trace, phase.name, phase.began, phase.ended, attributes=slot)
+            telemetry.add(root.trace, phase.name, phase.started, phase.ended, attributes=slot)
 
     def close(self) -> None:
-        """Stop the ledger thread. Other workers publish the records that it has not stored."""
+        """Stop the thread that publishes sample ledger records. Other workers publish any remaining records."""
         self._closed = True
         self._records.put(None)
         self._thread.join(2.0)

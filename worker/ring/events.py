@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, WorldChanged
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested, CheckpointRestored, WorldChanged
 from reknit.run.ring_repair_without_broker import Death
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective.flat_layout import Shape
@@ -18,19 +18,19 @@ from reknit.worker.collective.step_agreement import Plan, Settled, SlotNote
 from .recovery import Report
 from .tasks import CopyRequest, Result, Sender, StateCopy
 
-Phase = Literal["starting", "compute", "reduce", "mend", "wait", "learn", "user", "evaluate", "finish"]
+Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
 """The activity that a worker reports in its heartbeats."""
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An input of the protocol."""
+    """The base class of the inputs to the ring protocol's state machine."""
 
 
 # ------------------------------------------------------------------------------------------ From the control plane
 
 
 class MembershipChanged(Event, frozen=True):
-    """The membership service has published a generation."""
+    """Signals that the membership service has published a new set of workers (a new generation)."""
 
     world: WorldChanged
     trace: str = ""
@@ -43,7 +43,7 @@ class DeathsReported(Event, frozen=True):
 
 
 class PlanReceived(Event, frozen=True):
-    """The shards service has published a slot assignment."""
+    """Signals that the shards service has published a new assignment of micro-batch slots to workers."""
 
     plan: Plan
 
@@ -61,7 +61,7 @@ class LeaveRequested(Event, frozen=True):
 
 
 class StopRequested(Event, frozen=True):
-    """The whole run should stop. With `awaits_checkpoint`, the request for a last checkpoint will follow."""
+    """Signals that the run should stop. If `awaits_checkpoint` is set, a final checkpoint request follows."""
 
     awaits_checkpoint: bool
 
@@ -79,27 +79,27 @@ class Failed(Event, frozen=True):
 
 
 class Closed(Event, frozen=True):
-    """The session is closing."""
+    """Signals that this worker's training session is closing, so the ring protocol must stop."""
 
 
 # ---------------------------------------------------------------------------------------- From the training thread
 
 
 class Initialized(Event, frozen=True):
-    """The script has built its state. Workers whose initial states have equal digests need no state transfer."""
+    """Signals that the script has built its initial state. Workers with equal digests need no state transfer."""
 
     digest: int  # 0 if the initial state must not be compared.
     restorable: int = -1  # The number of steps in the latest state that this worker can restore, or -1.
 
 
 class ResumeStepDeclared(Event, frozen=True):
-    """The script has loaded a state of its own, which contains `step` steps."""
+    """The script has loaded its own saved state, which contains `step` steps."""
 
     step: int
 
 
 class LoopEntered(Event, frozen=True):
-    """The script runs every step from `step` on. It has skipped the earlier ones."""
+    """Signals that the script's training loop starts or continues at `step`, skipping all earlier steps."""
 
     step: int
 
@@ -109,25 +109,25 @@ class LoopLeft(Event, frozen=True):
 
 
 class StepStarted(Event, frozen=True):
-    """The tracked objects hold the state before `step`."""
+    """Signals that the training thread has started `step`: its weights include all earlier steps."""
 
     step: int
 
 
 class PhaseEntered(Event, frozen=True):
-    """The training thread has started another activity."""
+    """Signals that the training thread has started a new activity, which the worker's heartbeats report."""
 
     phase: Phase
 
 
 class SlotShapeChanged(Event, frozen=True):
-    """The script trains other parameters from now on, so its slots have another shape."""
+    """Signals that the set of trained parameters, and thus the layout of the gradient buffer, has changed."""
 
     shape: Shape
 
 
 class SlotComputed(Event, frozen=True):
-    """The gradient of a slot is in `buffer`, which the protocol now owns."""
+    """Signals that the gradient of a micro-batch is in `buffer`, which the ring protocol now owns."""
 
     step: int
     slot: int
@@ -137,13 +137,13 @@ class SlotComputed(Event, frozen=True):
 
 
 class SlotAbandoned(Event, frozen=True):
-    """The script did not finish a slot, so the slot can be assigned again."""
+    """Signals that the script did not finish a micro-batch, which must therefore be computed again."""
 
     slot: int
 
 
 class SlotAudited(Event, frozen=True):
-    """This worker has computed a slot that other workers also compute."""
+    """Reports the digests of a redundantly computed micro-batch, for comparison with other workers."""
 
     step: int
     slot: int
@@ -153,7 +153,7 @@ class SlotAudited(Event, frozen=True):
 
 
 class DigestComputed(Event, frozen=True):
-    """The reply to `Verify`. See `WeightsCheck` for the fields."""
+    """Reports the digests of this worker's weights and optimizer state, in reply to a `Verify` task."""
 
     step: int
     digest: int
@@ -162,17 +162,18 @@ class DigestComputed(Event, frozen=True):
 
 
 class StateLoaded(Event, frozen=True):
-    """The reply to `Load`."""
+    """Signals that the training state received from a peer has been loaded, in reply to a `Load` task."""
 
     step: int
 
 
 class StateRestored(Event, frozen=True):
-    """The reply to `Restore`. This worker's state, which contains `step` steps, is now the state of the run."""
+    """Signals that a `Restore` task has finished, and that the run continues from this worker's state."""
 
     step: int
     chain: int
     saved: bool = True  # The state is also on disk.
+    announcement: CheckpointRestored | None = None  # Published only if the protocol still needs this state.
 
 
 class DataExhausted(Event, frozen=True):
@@ -182,7 +183,7 @@ class DataExhausted(Event, frozen=True):
 
 
 class CopyStarted(Event, frozen=True):
-    """The training thread has started to copy the state before `step`."""
+    """Signals that the training thread has started to copy its state for joining workers, before `step`."""
 
     step: int
 
@@ -194,14 +195,14 @@ class CopyFinished(Event, frozen=True):
 
 
 class CopyFailed(Event, frozen=True):
-    """The state could not be copied. See `CopyRequest` for the fields."""
+    """Signals that the training state could not be copied. If `permanent` is set, no worker can copy it."""
 
     error: str
     permanent: bool = False
 
 
 class FinalCheckpointTaken(Event, frozen=True):
-    """The run is complete, and this worker holds its final state for `checkpoint`."""
+    """Signals that the run is complete, and that this worker has copied the final state for `checkpoint`."""
 
     checkpoint: str
 
@@ -213,14 +214,14 @@ class OfflineCheckpointStarted(Event, frozen=True):
 
 
 class OfflineCheckpointCommitted(Event, frozen=True):
-    """An offline checkpoint of `step` steps is on disk. It took `cost` seconds of training time."""
+    """Signals that a checkpoint was saved without the broker, at a cost of `cost` seconds of training time."""
 
     step: int
     cost: float
 
 
 class OfflineCheckpointEnded(Event, frozen=True):
-    """This worker no longer writes an offline checkpoint, whether it succeeded or failed."""
+    """Signals that a checkpoint written without the broker has either been committed or failed."""
 
     checkpoint: str
 
@@ -235,7 +236,7 @@ class CopyRequested(Event, frozen=True):
 
 
 class CopyRequestWithdrawn(Event, frozen=True):
-    """A syncing worker no longer waits for its copy."""
+    """Signals that a syncing worker has withdrawn its request for a copy of the training state."""
 
     request: CopyRequest
 
@@ -247,14 +248,14 @@ class StateReceived(Event, frozen=True):
 
 
 class CatchUpRestarted(Event, frozen=True):
-    """The catch-up stream starts at `step`, and this worker needs a copy of the state to apply its results."""
+    """Signals that this joining worker receives results from `step` on, and needs a new copy of the state."""
 
     step: int
     chain: int
 
 
 class CatchUpResultReceived(Event, frozen=True):
-    """The next result has arrived on the catch-up stream, and it matches the rolling hash."""
+    """Delivers the next verified all-reduce result to this worker while it catches up with the run."""
 
     result: Result
 
@@ -263,45 +264,45 @@ class CatchUpResultReceived(Event, frozen=True):
 
 
 class CatchUpFinished(Event, frozen=True):
-    """The reply to `FinishCatchUp`."""
+    """Signals that this joining worker has stopped receiving results from a peer, in reply to `FinishCatchUp`."""
 
     complete: bool  # All results of the earlier generations have arrived.
 
 
 class Connected(Event, frozen=True):
-    """The reply to `Connect`."""
+    """Signals that this worker has connected to both of its ring neighbors, in reply to `Connect`."""
 
 
 class ReportsReceived(Event, frozen=True):
-    """The reply to `Handshake`, with the reports of all members in ring order."""
+    """Delivers the progress reports of all workers, in ring order, from the recovery handshake."""
 
     reports: tuple[Report, ...]
 
 
 class RestorePrepared(Event, frozen=True):
-    """The reply to `PrepareRestore`."""
+    """Signals that this worker is ready to restore the training state, in reply to `PrepareRestore`."""
 
     restorable: int  # The number of steps in the latest checkpoint, or -1 if none was found.
 
 
 class ResultSent(Event, frozen=True):
-    """The reply to `SendResult`."""
+    """Signals that an all-reduce result was resent for the workers that missed it, in reply to `SendResult`."""
 
 
 class ResultCorrupted(Event, frozen=True):
-    """The reply to `SendResult` if the stored result no longer matches its hash. Nothing was sent."""
+    """Signals that a stored all-reduce result was not resent, because it no longer matches its hash."""
 
     chain: int  # The rolling hash that the stored bytes produce.
 
 
 class ResultReceived(Event, frozen=True):
-    """The reply to `ReceiveResult`."""
+    """Delivers an all-reduce result that another worker has resent, in reply to `ReceiveResult`."""
 
     result: Result
 
 
 class AllReduceFinished(Event, frozen=True):
-    """The reply to `AllReduce`. The protocol owns the buffer only if `settled.commits`."""
+    """Delivers the result of an all-reduce. The protocol takes ownership of the buffer only if the step commits."""
 
     settled: Settled
     chain: int
@@ -312,25 +313,25 @@ class AllReduceFinished(Event, frozen=True):
 
 
 class LedgerStored(Event, frozen=True):
-    """The reply to `StoreLedger`."""
+    """Signals that the wait for the broker to store the last sample ledger records has ended."""
 
 
 class FinalDigestsReceived(Event, frozen=True):
-    """The reply to `GatherFinalDigests`, with each member's digests of the weights and of the optimizer state."""
+    """Delivers each worker's digests of the weights and of the optimizer state at the end of the run."""
 
     digests: tuple[tuple[int, int], ...]
 
 
 class GoodbyeSent(Event, frozen=True):
-    """The reply to `SendGoodbye`."""
+    """Signals that the next worker in the ring was notified that the run is complete."""
 
 
 class OperationCancelled(Event, frozen=True):
-    """The reply to any operation that stopped waiting because the protocol was `interrupted`."""
+    """Signals that a network operation was canceled by a membership change or a shutdown."""
 
 
 class LinkFailed(Event, frozen=True):
-    """The reply to any operation whose link broke. See `LinkBroken` for the first five fields."""
+    """Signals that a network operation failed because a connection to a ring neighbor broke."""
 
     side: str
     reason: str

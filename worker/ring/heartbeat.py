@@ -19,7 +19,7 @@ _SLOTS = 32
 
 
 class HeartbeatMeter:
-    """Measures steps and slots. The training thread records them, and the bus thread reads them without a lock."""
+    """Measures step and micro-batch times on the training thread, and builds this worker's heartbeats."""
 
     def __init__(self, driver: RingDriver, schedule: SampleSchedule) -> None:
         self._driver, self._schedule = driver, schedule
@@ -32,21 +32,21 @@ class HeartbeatMeter:
         self._process = psutil.Process()
 
     def record_slot(self, seconds: float) -> None:
-        """Record the duration of a slot. The first slot includes warm-up, so the second one replaces it."""
+        """Record the compute time of a micro-batch. The first one includes warm-up, so the second replaces it."""
         if self._computed == 1:
             self._slots.clear()
         self._slots.append(seconds)
         self._computed += 1
 
     def record_step(self, samples: int, loss: float | None) -> None:
-        """Record a committed step with this number of samples."""
+        """Record the sample count and the loss of a committed step for the next heartbeat."""
         self._samples += samples
         self._steps.append((time.monotonic(), self._samples))
         self._loss = loss
         self._finite = loss is None or math.isfinite(loss)  # Earlier nonfinite steps no longer count.
 
     def heartbeat(self) -> WorkerHeartbeat:
-        """Return the current heartbeat."""
+        """Return a heartbeat with this worker's current progress, throughput and resource usage."""
         driver, schedule = self._driver, self._schedule
         now = time.monotonic()
         steps = list(self._steps)

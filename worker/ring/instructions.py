@@ -21,7 +21,7 @@ from .tasks import Result
 
 
 class StartCatchUp(msgspec.Struct, frozen=True):
-    """Follow the run of these members from outside the ring. There is no reply."""
+    """Instructs the ring thread to start catching up with the given workers before this worker joins their ring."""
 
     members: tuple[Member, ...]
     generation: int
@@ -29,7 +29,7 @@ class StartCatchUp(msgspec.Struct, frozen=True):
 
 
 class FinishCatchUp(msgspec.Struct, frozen=True):
-    """Stop following the run, because this worker is now a member. With `wait`, first read the stream to its end."""
+    """Instructs the ring thread to stop catching up. With `wait`, it first receives the remaining results."""
 
     members: tuple[Member, ...]
     generation: int
@@ -37,7 +37,7 @@ class FinishCatchUp(msgspec.Struct, frozen=True):
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """Close the current links, and connect to the two neighbors in `world`."""
+    """Instructs the ring thread to close its connections and connect to its two neighbors in a new membership."""
 
     world: WorldChanged  # Its members do not include the bypassed workers.
     incarnation: int
@@ -45,7 +45,7 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Handshake(msgspec.Struct, frozen=True):
-    """All-gather the members' reports."""
+    """Instructs the ring thread to all-gather the workers' progress reports after the ring was rebuilt."""
 
     rank: int
     size: int
@@ -53,13 +53,13 @@ class Handshake(msgspec.Struct, frozen=True):
 
 
 class PrepareRestore(msgspec.Struct, frozen=True):
-    """Cancel any state transfer. With `list_checkpoints`, also look for the latest checkpoint."""
+    """Instructs the ring thread to cancel any state transfer and, optionally, to find the latest checkpoint."""
 
     list_checkpoints: bool
 
 
 class FetchState(msgspec.Struct, frozen=True):
-    """Start to fetch a copy of the state from one of the sources in the background. There is no reply."""
+    """Instructs the ring thread to fetch the training state from one of `sources` in the background."""
 
     sources: tuple[Member, ...]
     generation: int
@@ -67,20 +67,20 @@ class FetchState(msgspec.Struct, frozen=True):
 
 
 class SendResult(msgspec.Struct, frozen=True):
-    """Send a stored result around the ring for the members that missed it."""
+    """Instructs the ring thread to resend a stored all-reduce result to the workers that missed it."""
 
     result: Result
 
 
 class ReceiveResult(msgspec.Struct, frozen=True):
-    """Receive the result that another member resends. With `forward`, also pass it to the next member."""
+    """Instructs the ring thread to receive a resent all-reduce result and, with `forward`, to pass it on."""
 
     step: int
     forward: bool
 
 
 class AllReduce(msgspec.Struct, frozen=True):
-    """Reduce the slots of one step, followed by the control message."""
+    """Instructs the ring thread to all-reduce the gradients of one step and to exchange its control message."""
 
     step: int
     generation: int
@@ -92,15 +92,15 @@ class AllReduce(msgspec.Struct, frozen=True):
 
 
 class DrainLinks(msgspec.Struct, frozen=True):
-    """Wait until all frames for the next member are sent. There is no reply."""
+    """Instructs the ring thread to wait until all queued data has been sent to the next worker."""
 
 
 class StoreLedger(msgspec.Struct, frozen=True):
-    """Publish the remaining ledger records, and wait until the broker has stored them."""
+    """Instructs the ring thread to publish the remaining sample ledger records and wait until they are stored."""
 
 
 class GatherFinalDigests(msgspec.Struct, frozen=True):
-    """All-gather the digests of the members' final states."""
+    """Instructs the ring thread to all-gather the digests of the workers' final training states."""
 
     rank: int
     size: int
@@ -109,13 +109,13 @@ class GatherFinalDigests(msgspec.Struct, frozen=True):
 
 
 class SendGoodbye(msgspec.Struct, frozen=True):
-    """Notify the next member that the run is complete after `steps` steps."""
+    """Instructs the ring thread to notify the next worker that the run is complete after `steps` steps."""
 
     steps: int
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """Abort the links and end the ring thread. There is no reply."""
+    """Instructs the ring thread to abort its connections and exit."""
 
 
 Operation = (
@@ -139,24 +139,24 @@ Operation = (
 
 
 class Wake(msgspec.Struct, frozen=True):
-    """Wake all threads that wait for the protocol."""
+    """Instructs the driver to wake all threads that wait for the ring protocol's state to change."""
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """Add a committed step to the ledger queue and to the catch-up streams."""
+    """Instructs the driver to record a committed step in the sample ledger and send it to joining workers."""
 
     result: Result
     publish: bool  # This worker publishes the ledger records.
 
 
 class ReleaseBuffers(msgspec.Struct, frozen=True):
-    """Return slot buffers to the pool."""
+    """Instructs the driver to return micro-batch gradient buffers to the buffer pool."""
 
     buffers: tuple[Buffer, ...]
 
 
 class ReleaseResult(msgspec.Struct, frozen=True):
-    """Return the buffer of a result to the pool as soon as it is no longer being sent."""
+    """Instructs the driver to return an all-reduce result's buffer to the pool once it has been sent."""
 
     result: Result
 
@@ -180,33 +180,33 @@ class RecordSpan(msgspec.Struct, frozen=True):
 
 
 class FlushLedger(msgspec.Struct, frozen=True):
-    """Publish all ledger records that this worker has not published yet."""
+    """Instructs the driver to publish all sample ledger records that this worker has not published yet."""
 
 
 class RewindLedger(msgspec.Struct, frozen=True):
-    """Discard the ledger records of `step` and of later steps."""
+    """Instructs the driver to discard the queued sample ledger records of `step` and of later steps."""
 
     step: int
 
 
 class ResendLedger(msgspec.Struct, frozen=True):
-    """Treat all ledger records that are not known to be stored as unpublished."""
+    """Instructs the driver to mark all unacknowledged sample ledger records for publishing again."""
 
 
 class EnterGeneration(msgspec.Struct, frozen=True):
-    """Let the agent know which generation this worker serves, and restore the process's normal CPU priority."""
+    """Instructs the driver to tell the node's agent which membership generation this worker has entered."""
 
     generation: int
 
 
 class AbortLinks(msgspec.Struct, frozen=True):
-    """Abort the links of the generations earlier than `before`, or all links if it is None."""
+    """Instructs the driver to abort the ring connections of generations before `before`, or all if it is None."""
 
     before: int | None = None
 
 
 class RestartCatchUp(msgspec.Struct, frozen=True):
-    """If this worker follows the run from outside the ring, start over with a new copy of the state."""
+    """Instructs the driver to restart this joining worker's catch-up with a new copy of the training state."""
 
 
 Effect = (

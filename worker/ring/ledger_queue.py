@@ -1,4 +1,4 @@
-"""Queues the ledger records of committed steps until the event log has stored them.
+"""Queues the sample ledger records, which describe committed steps, until the event log has stored them.
 
 Every worker keeps the records that are not known to be stored, and the owner of slot 0 publishes them. If that worker
 fails, the next owner of slot 0 publishes them again. A record can therefore appear twice, but it is never lost. The
@@ -35,7 +35,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class LedgerQueue:
-    """The records that are not known to be stored. This class is thread-safe.
+    """A thread-safe queue of the records of committed steps that the event log has not acknowledged yet.
 
     Args:
         on_stored: Called on any thread after the broker has stored some records.
@@ -53,7 +53,7 @@ class LedgerQueue:
         self._lock = threading.Lock()
 
     def add(self, record: Record, *, publish: bool) -> None:
-        """Queue a record. With `publish`, also publish the queued records if that is due."""
+        """Queue the record of a committed step. With `publish`, also publish the queue if a flush is due."""
         now, of = time.monotonic(), record.of
         previous, self._previous = self._previous, (of.step, of.generation, now)
         if previous is not None and previous[:2] == (of.step - 1, of.generation):
@@ -69,7 +69,7 @@ class LedgerQueue:
             self._orders[step] = order
 
     def mark_stored(self, stored: int) -> None:
-        """Discard the records up to step `stored`, because the event log has them."""
+        """Discard the queued records up to step `stored`, because the event log has stored them."""
         with self._lock:
             if stored > self.stored:
                 self.stored = stored
@@ -84,19 +84,19 @@ class LedgerQueue:
             self.stored = min(self.stored, step - 1)
 
     def resend(self) -> None:
-        """Treat all queued records as unpublished, because their publisher may have failed."""
+        """Mark all queued step records as unpublished, because the worker that published them may have failed."""
         with self._lock:
             self._sent = self.stored
 
     def export(self) -> bytes:
-        """Serialize the queue for a syncing worker."""
+        """Serialize the queued step records, so that they can accompany a copy of the training state."""
         with self._lock:
             records = [[msgpack_codec.encode(r.of), r.loss] for r in self._records]
             orders = [[step, msgpack_codec.encode(order)] for step, order in self._orders.items()]
             return msgpack_codec.pack([self.stored, records, *orders])
 
     def merge(self, exported: bytes) -> None:
-        """Add the records that were exported together with a copy of the state."""
+        """Add the step records from `export`, which accompanied a copy of the training state, to this queue."""
         stored, records, *orders = msgpack_codec.unpack(exported)
         taken = [Record(msgpack_codec.decode(of, Committed), loss) for of, loss in records]
         with self._lock:
@@ -106,7 +106,7 @@ class LedgerQueue:
             self._records = [r for r in (*taken, *newer) if r.of.step > self.stored]
 
     def flush(self) -> None:
-        """Publish all unpublished records. Consecutive steps with the same owners share one event."""
+        """Publish all unpublished step records. Consecutive steps with the same assignment share one event."""
         with self._lock:
             due = [r for r in self._records if r.of.step > self._sent]
             if due:
@@ -124,7 +124,7 @@ class LedgerQueue:
 
     @property
     def empty(self) -> bool:
-        """Whether all records are known to be stored."""
+        """Whether the event log is known to have stored the records of all committed steps."""
         with self._lock:
             return not self._records
 

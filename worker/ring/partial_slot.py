@@ -1,4 +1,4 @@
-"""Lets the all-reduce start on the first chunks of a slot while the backward pass still computes the rest.
+"""Lets the all-reduce start on the first gradient chunks of a micro-batch slot during its backward pass.
 
     training thread:  begin(step, slot, buffer), advance(chunks) repeatedly, send `SlotComputed`, end()
     ring thread:      start_all_reduce(generation), then the methods of `all_reduce.Arrivals`
@@ -17,14 +17,14 @@ import threading
 from collections.abc import Callable, Sequence
 
 from reknit.runtime.large_buffers import Buffer
-from reknit.worker.links.connect_neighbours import WorldMoved
+from reknit.worker.links.connect_neighbors import WorldMoved
 from reknit.worker.links.link import LinkBroken
 
 from .protocol import RingProtocol
 
 
 class PartialSlot:
-    """Passes this worker's slots to the all-reduce, chunk by chunk. It only reads the protocol state.
+    """Passes this worker's gradients to the all-reduce chunk by chunk, while the backward pass is running.
 
     Args:
         lock: The driver's lock.
@@ -47,7 +47,7 @@ class PartialSlot:
     # --------------------------------------------------------------------------------------------- Training thread
 
     def begin(self, step: int, slot: int, buffer: Buffer) -> bool:
-        """Start to compute a slot into `buffer`. Returns False if it is not this worker's last missing slot."""
+        """Start overlapping a micro-batch with the all-reduce. Return False unless it is this worker's last one."""
         state = self._state
         with self._lock:
             own = state.own_slots()
@@ -60,13 +60,13 @@ class PartialSlot:
             return True
 
     def advance(self, chunks: int) -> None:
-        """Declare that the first `chunks` chunks of the slot are final."""
+        """Mark the first `chunks` gradient chunks of the current micro-batch as ready for the all-reduce."""
         with self._lock:
             self._chunks = chunks
             self._signal()
 
     def invalidate(self, reason: str) -> bool:
-        """Retract all chunks. If any was handed out, this aborts the links and returns True.
+        """Retract the ready gradient chunks. If the all-reduce has used any, abort it and return True.
 
         In that case the caller must not reuse the buffer, because a link may still read it.
         """
@@ -81,7 +81,7 @@ class PartialSlot:
         return handed_out
 
     def end(self) -> None:
-        """Finish the slot, after it was passed to the protocol or abandoned."""
+        """Stop tracking the current micro-batch, after it was submitted to the ring protocol or abandoned."""
         if self._slot < 0 and self._buffer is None:
             return  # Most slots are not partial, and the ring thread does not need to wake up for them.
         with self._lock:
@@ -90,7 +90,7 @@ class PartialSlot:
             self._signal()
 
     def close(self) -> None:
-        """Close the file descriptor."""
+        """Close the eventfd that notifies the ring thread of ready gradient chunks."""
         with self._lock:
             if self._eventfd is not None:
                 self._eventfd.close()
@@ -104,7 +104,7 @@ class PartialSlot:
     # ------------------------------------------------------------------------------------------------- Ring thread
 
     def start_all_reduce(self, generation: int) -> None:
-        """Start an all-reduce, which has not received any chunks yet."""
+        """Prepare for a new all-reduce, to which no gradient chunks have been passed yet."""
         with self._lock:
             self.invalidated = ""
             self._handed_out = False
@@ -112,12 +112,12 @@ class PartialSlot:
 
     @property
     def partial(self) -> bool:
-        """Whether some chunks may be ready before the others."""
+        """Whether a micro-batch is in progress whose gradient chunks may become ready before it is done."""
         with self._lock:
             return self._slot >= 0 and self._step == self._state.step
 
     def ready(self, chunk: int) -> Sequence[Buffer] | None:
-        """Return the buffers of this worker's slots in order if this chunk is final in all of them, or else None."""
+        """Return the gradient buffers of this worker's micro-batches, or None if this chunk is not ready yet."""
         with self._lock:
             if self._signaled and self._eventfd is not None:
                 with contextlib.suppress(BlockingIOError):
@@ -126,14 +126,14 @@ class PartialSlot:
             return self._ready(chunk)
 
     def wait(self, chunk: int) -> None:
-        """Block until the chunk is ready or `partial` has changed."""
+        """Block until a gradient chunk is ready for the all-reduce, or until `partial` changes."""
         with self._lock:
             before = self.partial
             while self._ready(chunk) is None and self.partial == before:
                 self._lock.wait()
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable after progress. It exists once `partial` has been True."""
+        """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
         assert self._eventfd is not None
         return self._eventfd.fileno()
 

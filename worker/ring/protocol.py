@@ -26,8 +26,8 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointRequested,
     CheckpointRestored,
-    JobDoubted,
     JobInexact,
+    JobUnverified,
     Member,
     Range,
     RingBroken,
@@ -40,7 +40,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events import Event as JobEvent
-from reknit.run.ring_repair_without_broker import Death, left_out
+from reknit.run.ring_repair_without_broker import Death, bypassed_members
 from reknit.runtime.errors import RefusedByJob, UsageError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.collective import redundant_computation
@@ -65,7 +65,7 @@ _LEAVE_POLL_INTERVAL = 0.5
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Config:
-    """The constants of one worker's protocol."""
+    """The settings of one worker's ring protocol, which do not change during a run."""
 
     run: str
     worker: str
@@ -78,7 +78,7 @@ class Config:
 
 
 class Observations(msgspec.Struct, frozen=True):
-    """The facts outside the protocol that a step's control message depends on."""
+    """The state of the broker connection and of joining workers, which a worker reports in each step."""
 
     ledger_stored: int = -1  # The latest step whose ledger record is known to be stored.
     offline: bool = False  # The broker is unreachable.
@@ -87,7 +87,7 @@ class Observations(msgspec.Struct, frozen=True):
 
 
 class Stage(enum.Enum):
-    """The progress of the ring thread. A failed or cancelled operation returns to `IDLE` from any stage."""
+    """The states of the ring thread. A failed or canceled operation returns to `IDLE` from any state."""
 
     IDLE = enum.auto()  # Waiting for a running generation that includes this worker.
     JOINING = enum.auto()  # Reading the rest of the catch-up stream.
@@ -126,7 +126,7 @@ def _on(event: type[_E], *, wake: bool = True) -> Callable[[_Handler[_E]], _Hand
 
 
 class RingProtocol:
-    """The protocol state of one worker, and all of its transitions."""
+    """The state machine that decides what one worker does next: compute, all-reduce, recover, sync or leave."""
 
     def __init__(
         self, config: Config, data: DataQueries, shape: Shape, *, incarnation: int, total: int, now: float
@@ -227,7 +227,7 @@ class RingProtocol:
     # --------------------------------------------------------------------------------------------------- Interface
 
     def handle(self, event: ev.Event, now: float) -> None:
-        """Apply an event."""
+        """Update the protocol state in response to an event that occurred at time `now`."""
         self._now = now
         handler, wake = _HANDLERS[type(event)]
         handler(self, event)
@@ -235,7 +235,9 @@ class RingProtocol:
             self._emit(_WAKE)
 
     def take_effects(self) -> list[op.Effect]:
-        """Return the effects that have not been taken yet. The driver must perform them in order."""
+        """Return and clear the pending side effects of the protocol, which the driver must perform in order."""
+        if not self._effects:
+            return []
         effects = self._effects.copy()
         self._effects.clear()
         return effects
@@ -247,14 +249,14 @@ class RingProtocol:
         if isinstance(task, tasks.Compute):
             self._computing.add(task.slot)
             self.weights.invalidate()
-        if isinstance(task, tasks.Compute | tasks.Audit):
+        if isinstance(task, (tasks.Compute, tasks.Audit)):
             self._enter("compute")
         elif task is None and self.phase in {"compute", "user"}:
             self._enter("reduce")
         return task
 
     def next_operation(self, now: float) -> op.Operation | None:
-        """Start the ring thread's next operation. Returns None if the thread must wait, at most for `poll_interval`.
+        """Return the ring thread's next network operation, or None if the thread must wait (see `poll_interval`).
 
         The reply to the previous operation must have been handled.
         """
@@ -267,34 +269,34 @@ class RingProtocol:
 
     @property
     def poll_interval(self) -> float | None:
-        """The longest wait of the ring thread. A leaving worker waits for a checkpoint only until a deadline."""
+        """Seconds after which the idle ring thread must recheck a leaving worker's deadline, or None for no limit."""
         return _LEAVE_POLL_INTERVAL if self.leave_reason and self.stage is Stage.IDLE else None
 
     # ----------------------------------------------------------------------------------------------------- Queries
 
     @property
     def outdated(self) -> bool:
-        """Whether a later generation exists, or more members of the current one are known to have failed."""
+        """Whether the ring must be rebuilt, because the membership has changed or more workers have failed."""
         world = self.world
         return world is not None and (world.generation, len(self.dead)) > (self.generation, len(self.bypassed))
 
     @property
     def interrupted(self) -> bool:
-        """Whether operations on the current ring must stop waiting."""
+        """Whether operations on the current ring must be canceled, due to a membership change or a shutdown."""
         return self.closed or self.outdated
 
     @property
     def trace(self) -> str:
-        """The trace of the latest membership change."""
+        """The trace context of the latest membership change, to which recovery spans are added."""
         return self._reporter.latest_trace
 
     def slots_of(self, step: int) -> list[int]:
-        """Return this worker's nonempty slots of a step under the current assignment. Needs no lock."""
+        """Return the indices of this worker's nonempty micro-batches in `step`. The lock need not be held."""
         used = self.data.used_slots(step)
         return [slot for r in self.owners if r.worker == self.worker for slot in range(r.first, min(r.end, used))]
 
     def own_slots(self) -> list[int]:
-        """Return this worker's nonempty slots of the step in progress, in order."""
+        """Return the indices of this worker's nonempty micro-batches in the current step, in order."""
         step, owners, slots = self._own_slots  # The result is cached, because each step needs it about ten times.
         if step != self.step or owners is not self.owners:
             step, owners = self.step, self.owners
@@ -303,7 +305,7 @@ class RingProtocol:
         return slots
 
     def computed_slots(self) -> list[Buffer] | None:
-        """Return the buffers of this worker's slots in order, or None if some slot is not ready."""
+        """Return the gradient buffers of this worker's micro-batches in order, or None until all are computed."""
         slots = self.own_slots()
         if slots and not (self.training_at_step and all(slot in self.computed for slot in slots)):
             return None
@@ -396,7 +398,7 @@ class RingProtocol:
 
     def _set_world(self, world: WorldChanged) -> None:
         self.world = world
-        self.dead = left_out(world, self._deaths, self.config.min_nodes)
+        self.dead = bypassed_members(world, self._deaths, self.config.min_nodes)
         self._emit(_WAKE)
 
     def _activate_pending_world(self) -> None:
@@ -405,7 +407,7 @@ class RingProtocol:
             self.pending_world = None
 
     def _idle(self) -> op.Operation | None:
-        """Decide what the latest generation means for this worker: serve it, follow it from outside, or exit."""
+        """React to the latest membership: connect to its ring, catch up with it as a joining worker, or exit."""
         if self.closed:
             self.stage = Stage.STOPPED
             return None
@@ -415,7 +417,7 @@ class RingProtocol:
             may_leave = bool(self.leave_reason) and not (member and self._is_needed(world))
             unexamined = world.generation > self.examined_generation
             if may_leave or (unexamined and world.status == "finished"):
-                self.exit_reason = world.reason or "the run is over"
+                self.exit_reason = world.reason or "the run has ended"
                 self.stage = Stage.STOPPED
                 self._emit(_WAKE)
                 return None
@@ -424,12 +426,12 @@ class RingProtocol:
                 return None
             if unexamined and (operation := self._stay_outside(world, member=member)) is not None:
                 return operation
-        if self.phase not in {"starting", "learn"}:
+        if self.phase not in {"starting", "sync"}:
             self._enter("wait")
         return None
 
     def _is_needed(self, world: WorldChanged) -> bool:
-        """A member leaves a running ring at a step boundary. In a paused run it stays while it has unsaved steps."""
+        """Return whether a leaving worker must stay, because the ring is running or its steps are not saved yet."""
         return world.status == "running" or (self.has_state and self.leave_checkpoint.is_due(self._now, self.step))
 
     def _stay_outside(self, world: WorldChanged, *, member: bool) -> op.StartCatchUp | None:
@@ -461,7 +463,7 @@ class RingProtocol:
         if self.catching_up:
             self.stage = Stage.JOINING
         else:
-            self._enter("mend")
+            self._enter("recover")
             self.stage = Stage.CONNECTING
 
     def _joining(self) -> op.FinishCatchUp:
@@ -471,7 +473,7 @@ class RingProtocol:
     def _on_catch_up_finished(self, event: ev.CatchUpFinished) -> None:
         self.catching_up = False
         self.up_to_date = self.has_state and (self.up_to_date or event.complete)
-        self._enter("mend")
+        self._enter("recover")
         self.stage = Stage.CONNECTING
 
     def _connecting(self) -> op.Connect:
@@ -489,7 +491,7 @@ class RingProtocol:
         return op.DrainLinks()
 
     def _switching(self) -> None:
-        # A member without slots has no say in the agreement, so it may not have received the generation yet.
+        # A member without slots takes no part in the agreement, so it may not have received the generation yet.
         latest = self.pending_world or self.world
         if self.interrupted or (latest is not None and latest.generation >= self._switch_to):
             self._end_ring()
@@ -580,6 +582,10 @@ class RingProtocol:
 
     @_on(ev.ReportsReceived)
     def _on_reports_received(self, event: ev.ReportsReceived) -> None:
+        if not self.up_to_date and any(report.current for report in event.reports if report.worker == self.worker):
+            # This worker discarded its state after it had sent its report, so the others' plan is invalid.
+            self._on_link_failed(ev.LinkFailed("next", self.weights.mismatch, diverged=True))
+            return
         self._leavers = frozenset(report.worker for report in event.reports if report.leaving)
         for report in event.reports:
             if report.ended_by and not self.ended_by:  # This worker has missed the agreement to end the run.
@@ -693,7 +699,7 @@ class RingProtocol:
     @_on(ev.ResultCorrupted)
     def _on_result_corrupted(self, event: ev.ResultCorrupted) -> None:
         step = self._recovery.furthest
-        reason = f"diverged: the result of step {step} has changed while it was kept"
+        reason = f"diverged: the stored result of step {step} was corrupted in memory"
         if self.training_step is not None and self.training_step > step:
             del self.results[step]  # It was applied before it changed, so only the stored copy is lost.
         else:
@@ -711,7 +717,7 @@ class RingProtocol:
         self.stage = Stage.REDUCING
 
     def _assign(self, step: int, owners: tuple[Range, ...]) -> None:
-        """Continue with `step` under a new assignment. Computed slots that this worker still owns are kept."""
+        """Continue `step` with a new micro-batch assignment, keeping the gradients that this worker still owns."""
         before = set(self.own_slots()) if step == self.step else set()
         if step != self.step:
             self._release_slots()
@@ -738,7 +744,7 @@ class RingProtocol:
         return self._all_reduce
 
     def requests_ready(self) -> bool:
-        """Return whether the training thread has computed all digests that `step_requests` needs."""
+        """Return whether the training thread has computed all digests for this step's control message."""
         return self.audit.next_slot() is None and (not self.own_slots() or self.weights_digest() is not None)
 
     def step_requests(self, observed: Observations, now: float) -> StepRequests:
@@ -778,7 +784,7 @@ class RingProtocol:
         return observed.open_streams > 0 or self._now < time or self.step <= step
 
     def settle(self, requests: StepRequests) -> Settled:
-        """Turn the merged requests into the step's agreement. The owner of the last slot calls this."""
+        """Turn the merged requests of all workers into this step's decision. The last active worker calls this."""
         current = self._all_reduce
         return recovery.settle_step(
             requests,
@@ -811,7 +817,7 @@ class RingProtocol:
             self._switch_to, self.stage = settled.switch, Stage.DRAINING
 
     def _commit(self, result: Result, *, publish: bool) -> None:
-        """Store the result of a step, and advance to the next step."""
+        """Store the all-reduce result of a committed step, and advance to the next step."""
         step, settled = result.of.step, result.of.settled
         if settled.checkpoint:
             self._close_checkpoint(settled.checkpoint)
@@ -941,22 +947,24 @@ class RingProtocol:
             self.audit.record(event.step, event.slot, event.batch, event.gradient, event.caught)
 
     def _check_weights(self, step: int, result: Result) -> bool:
-        """Return whether this worker has the weights that the result was computed with, and react if it does not."""
+        """Return whether this worker has the weights that a result was computed with. If not, resync or fail."""
         agreed, own = result.of.settled.weights, self.weights.digest
         if self.weights.compare(step, agreed):
             return True
-        reason = f"diverged: step {step} was computed with weights {agreed:016x}, here they are {own:016x}"
+        reason = f"diverged: step {step} was computed with weight digest {agreed:016x}, but this worker has {own:016x}"
         used = self.data.used_slots(step)
         if sum(r.first < min(r.end, used) for r in result.of.owners) > 1:  # The owners have compared their weights.
             self._discard_state(reason, Mismatch(self.worker, "weights", own, agreed, "majority"))
         else:  # Either the only owner or this worker is wrong, and the step is already committed.
-            self._publish(JobDoubted(run=self.config.run, step=step, worker=self.worker, reason=reason))
-            hint = "nothing tells which of two is right: the run goes back to its last checkpoint"
+            self._publish(JobUnverified(run=self.config.run, step=step, worker=self.worker, reason=reason))
+            hint = (
+                "two workers have no majority to decide which is correct, so the run resumes from its latest checkpoint"
+            )
             self.error = Diverged(reason, hint=hint)
         return False
 
     def _discard_state(self, reason: str, mismatch: Mismatch) -> None:
-        """Give up this worker's state. The links are aborted, because only a handshake can start a resync."""
+        """Discard this worker's corrupted state, and abort its connections so that the recovery resyncs it."""
         self.weights.found_wrong(reason, mismatch)
         self.up_to_date = self.has_state = False
         self.syncing = True
@@ -993,7 +1001,7 @@ class RingProtocol:
             )
 
     def _handle_failed_audit(self, step: int, verdict: Verdict) -> None:
-        """The step was not committed. Repeat the comparison with all workers, or remove the faulty ones."""
+        """Handle a mismatch in redundant computation: repeat the comparison on all workers, or evict faulty ones."""
         if verdict.cause == "contested":
             self.audit.contest(verdict.slot)
             return
@@ -1003,7 +1011,10 @@ class RingProtocol:
         if verdict.cause == "unknown":
             self._abort(Diverged(reason, hint=redundant_computation.HINT))
         elif verdict.cause == "left out" and faulty:
-            hint = "let the script raise it: then another worker computes that micro-batch, and this one is replaced"
+            hint = (
+                "do not catch the exception; reknit then replaces this worker and recomputes the micro-batch on a "
+                "different one"
+            )
             self._abort(UsageError(f"{reason}: {self.audit.caught}", hint=hint))
         elif verdict.cause == "left out":
             self._on_link_failed(ev.LinkFailed("previous", reason))
@@ -1012,7 +1023,7 @@ class RingProtocol:
         else:
             if self.worker == verdict.right:
                 self._report_faulty_members(step, verdict, reason)
-            reason = f"diverged: {', '.join(verdict.wrong)} must not go on"
+            reason = f"diverged: {', '.join(verdict.wrong)} must be evicted"
             self._on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
 
     def _report_faulty_members(self, step: int, verdict: Verdict, reason: str) -> None:
@@ -1045,6 +1056,10 @@ class RingProtocol:
 
     @_on(ev.StateRestored)
     def _on_state_restored(self, event: ev.StateRestored) -> None:
+        if self.syncing and not self._restore_requested:
+            return  # During the restore, a later handshake chose a different worker's state.
+        if event.announcement is not None:
+            self._publish(event.announcement)
         self._restore_requested = self.syncing = False
         self.pending_load = self._received = None
         self.weights.invalidate()
@@ -1070,7 +1085,7 @@ class RingProtocol:
         self._computing.clear()
         self._assign(step, owners)
         self.chain = chain
-        self._enter("learn")
+        self._enter("sync")
         self._emit(op.RewindLedger(step))
 
     @_on(ev.CatchUpRestarted)
@@ -1153,7 +1168,7 @@ class RingProtocol:
             self._checkpoint = ""
 
     def _due_offline_checkpoint(self) -> str:
-        """Return the checkpoint to take after this step if any worker is offline, or "" if none is due."""
+        """Return the ID of the checkpoint that is due after this step if the broker is unreachable, or ""."""
         writer = bool(self.owners) and self.owners[0].worker == self.worker
         due = self.offline_schedule.is_due(self._now, self.step + 1, writer=writer, leaving=bool(self.leave_reason))
         return offline_checkpoint_id(self.config.run, self.step + 1, self.generation) if due else ""
@@ -1199,15 +1214,15 @@ class RingProtocol:
         return len({self._nodes[worker] for worker in staying}) < self.config.min_nodes
 
     def _check_drained(self, committed: Committed) -> None:
-        """Report this worker as idle if it wants to leave, and the other members no longer need it."""
+        """Report this worker as idle if it wants to leave and the other workers no longer need it."""
         settled = committed.settled
-        self._leavers |= settled.leaving  # A member without slots cannot repeat its request, so the others do.
+        self._leavers |= settled.leaving  # A member without slots cannot repeat its request, so its peers do.
         if settled.stop or self.stopping or not (self.leave_reason or self._left_loop):
             return
         idle = all(r.worker != self.worker for r in settled.owners)
         if self.worker in self._leavers:
             may_go = relieved(self.worker, settled, committed.owners)
-        else:  # A spare has no say in the control message. If too few members would stay, it waits for a checkpoint.
+        else:  # A spare does not write the control message. If too few members remain, it waits for a checkpoint.
             staying = [worker for worker in self._nodes if worker != self.worker and worker not in self._leavers]
             may_go = idle and not (self._too_few(staying) and self.leave_checkpoint.is_unwritten(self._now))
         if (self.leave_reason and may_go) or (self._left_loop and idle):
@@ -1235,7 +1250,7 @@ class RingProtocol:
         self.audit.enabled = False  # This worker's slots will be empty, so there is nothing to compare.
 
     def _handle_left_loop(self, step: int, settled: Settled) -> None:
-        """The step was not committed. The run ends, or the step is repeated without the scripts that have left."""
+        """Handle a step in which some scripts left the training loop: end the run, or repeat the step without them."""
         if settled.over:
             self._end_run_before(step, settled.away)
             return
@@ -1279,7 +1294,7 @@ class RingProtocol:
         if recovery.final_states_agree(event.digests):
             self.stage = Stage.CLOSING
         else:
-            reason = f"diverged: the states after step {self.total - 1} are not equal"
+            reason = f"diverged: the workers have different states after step {self.total - 1}"
             self._on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
 
     def _closing(self) -> op.SendGoodbye:
@@ -1332,7 +1347,7 @@ _STAGES: dict[Stage, Callable[[RingProtocol], op.Operation | None]] = {
 
 
 class _RecoveryReporter:
-    """Measures each recovery, and emits its spans and events. It has no influence on the protocol's decisions."""
+    """Measures each recovery of the ring and emits its spans and events, without affecting the protocol."""
 
     def __init__(self, emit: Callable[[op.Effect], None]) -> None:
         self.latest_trace = ""
@@ -1344,16 +1359,16 @@ class _RecoveryReporter:
         self._stalled_since: float | None = None
 
     def stalled(self, now: float) -> None:
-        """Note that the current ring commits no more steps."""
+        """Record the time at which the ring stopped committing steps, from which the recovery is measured."""
         if self._stalled_since is None:
             self._stalled_since = now
 
     def serving(self, *, bypassed: bool) -> None:
-        """Start a ring. A repair without the broker does not belong to the trace of its generation."""
+        """Select the trace for a new ring. A ring that is repaired without the broker is not traced."""
         self._trace = "" if bypassed else self.latest_trace
 
     def recovered(self, state: RingProtocol, plan: RecoveryPlan, size: int, now: float) -> None:
-        """Report a ring that is ready to train."""
+        """Emit the spans and the `RingLinked` event of a ring that has been rebuilt and is ready to train."""
         self.awaits_first_commit = True
         if state.bypassed:
             self.stalled(now)  # This ensures that its first commit is reported.
@@ -1366,20 +1381,20 @@ class _RecoveryReporter:
             op.RecordSpan("ring.link", start, connected, trace, {"generation": state.generation, "members": size})
         )
         attributes: dict[str, str | int] = {"decision": plan.description, "step": plan.step}
-        self._emit(op.RecordSpan("ring.roll_call", connected, now, trace, attributes))
+        self._emit(op.RecordSpan("ring.handshake", connected, now, trace, attributes))
         linked = RingLinked(
             worker=state.worker,
             incarnation=state.incarnation,
             generation=state.generation,
             step=plan.step,
             link_seconds=connected - start,
-            roll_call_seconds=now - connected,
+            handshake_seconds=now - connected,
             decision=plan.description,
         )
         self._emit(op.Publish(linked, trace))
 
     def committed(self, state: RingProtocol, of: Committed, start: float, now: float, *, publish: bool) -> None:
-        """Report the first commit of a ring. Only one member publishes the duration of the recovery."""
+        """Report the first step that a rebuilt ring commits. With `publish`, also publish the recovery time."""
         if self.awaits_first_commit:
             self.awaits_first_commit = False
             attributes = {"step": of.step, "computed_again": of.computed_again}

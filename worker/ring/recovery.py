@@ -21,7 +21,7 @@ from .verification import Mismatch
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Report:
-    """One member's contribution to the recovery handshake. The field names are part of the wire format."""
+    """One worker's progress, as shared in the recovery handshake. The field names are part of the wire format."""
 
     worker: str
     incarnation: int
@@ -49,7 +49,7 @@ class Report:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """How a new ring continues the run."""
+    """Describes how a rebuilt ring resumes: at which step, with which assignment, and which workers must sync."""
 
     step: int  # The step in progress, which follows `furthest`.
     description: str  # A summary for logs and traces.
@@ -71,7 +71,7 @@ class RecoveryPlan:
 
 
 def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> RecoveryPlan:
-    """Derive the plan from the reports of all members, in ring order.
+    """Decide how a rebuilt ring resumes training, from the progress reports of all workers in ring order.
 
     Raises:
         Diverged: The results or the weights differ, and there is no majority.
@@ -86,7 +86,7 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
     holders = [e for e in current if e.held == furthest]
     diverged, need_digest = _diverged(holders)
     if need_digest:
-        description = f"the weights for step {furthest + 1} differ: {', '.join(need_digest)} must say which it has"
+        description = f"the weights for step {furthest + 1} differ; waiting for the digest of {', '.join(need_digest)}"
         return RecoveryPlan(furthest + 1, description, furthest, need_digest=need_digest)
     wrong = {d.worker for d in diverged}
     if wrong:
@@ -113,16 +113,16 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
         1 for e in holders if e.worker in owned for s in e.computed if owned[e.worker].first <= s < owned[e.worker].end
     )
     syncing = tuple((e.worker, _state_source(ring, e.worker, holders)) for e in reports if not e.current)
-    description = f"step {furthest + 1} goes on with {len(owners)} of {len(ring)} workers computing"
+    description = f"step {furthest + 1} continues with {len(owners)} of {len(ring)} workers computing"
     description += "".join(
-        f"; {d.describe(furthest if d.what == 'result' else furthest + 1)} and learns anew" for d in diverged
+        f"; {d.describe(furthest if d.what == 'result' else furthest + 1)} and resyncs" for d in diverged
     )
     if lacking:
-        description += f"; {senders[0]} sends the result of step {furthest} again to {', '.join(lacking)}"
+        description += f"; {senders[0]} resends the result of step {furthest} to {', '.join(lacking)}"
     if orphans:
-        description += f"; {orphans} orphaned slots are computed again, {kept} computed ones kept"
+        description += f"; {orphans} slots are recomputed, {kept} are kept"
     if syncing:
-        description += "; " + ", ".join(f"{a} learns from {b}" for a, b in syncing)
+        description += "; " + ", ".join(f"{a} syncs from {b}" for a, b in syncing)
     return RecoveryPlan(
         furthest=furthest,
         chain=holders[0].chain,
@@ -140,7 +140,7 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
 
 
 def _diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
-    """Return the members with the furthest result that are outvoted, and the members whose digests are missing.
+    """Return the workers whose digests differ from the majority, and the workers whose digests are missing.
 
     Results are compared first, because a different result is enough to explain different weights.
     """
@@ -180,7 +180,7 @@ def final_states_agree(ends: Sequence[tuple[int, int]]) -> bool:
 def reassign_slots(
     known: Sequence[Range], ring: Sequence[str], current: Sequence[str], slots: int, spares: Sequence[str] = ()
 ) -> tuple[tuple[Range, ...], int]:
-    """Assign the slots of failed owners to their ring neighbors. Surviving owners keep their slots.
+    """Assign the micro-batch slots of failed workers to their ring neighbors. Other workers keep their slots.
 
     If idle members are located between the owners on both sides of a gap, they take the gap. Otherwise the owner before
     the gap takes its first half, and the owner after it takes the second half. If the ring was reordered, all slots are
@@ -241,12 +241,12 @@ def _cold_start(reports: Sequence[Report]) -> RecoveryPlan:
     ring = [e.worker for e in reports]
     leader = max(reports, key=lambda e: (max(e.memory + 1, e.restorable), e.memory, -ring.index(e.worker)))
     if leader.memory >= 0 and leader.memory + 1 >= leader.restorable:
-        found = f"still holds step {leader.memory}"
+        found = f"has a snapshot of step {leader.memory} in memory"
     elif leader.restorable >= 0:
-        found = f"restores the checkpoint of {leader.restorable} steps"
+        found = f"restores the checkpoint of step {leader.restorable}"
     else:
-        found = "begins afresh"
-    description = f"nobody has the state of the run: {leader.worker} {found}, the others learn from it"
+        found = "starts from scratch"
+    description = f"no worker has the current state: {leader.worker} {found}, and the other workers sync from it"
     return RecoveryPlan(0, description, leader=leader.worker)
 
 
@@ -259,8 +259,8 @@ def _initial_assignment(
         for e in reports
         if e.plan is not None and step_agreement.is_applicable(e.plan, slots, generation, ring, starters)
     ]
-    newest = max(plans, key=lambda p: p.version, default=None)
-    ranges = newest.ranges if newest is not None else micro_batch_assignment.split(slots, starters)
+    latest = max(plans, key=lambda p: p.version, default=None)
+    ranges = latest.ranges if latest is not None else micro_batch_assignment.split(slots, starters)
     return tuple(r for r in ranges if r.end > r.first)
 
 
@@ -286,7 +286,7 @@ def settle_step(
     used: int | None = None,
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> Settled:
-    """Extend `step_agreement.settle` to steps in which some scripts have left the training loop.
+    """Make the end-of-step decision like `step_agreement.settle`, and handle scripts that have left the loop.
 
     A script that has left the loop contributes empty slots, so the step is not committed. If the script that has run
     the most steps has left, the run ends for all workers. A script that started later, such as that of a replacement

@@ -21,11 +21,12 @@ from reknit.worker.collective.step_agreement import StepRequests
 from reknit.worker.collective.transport import TcpTransport, Transport
 from reknit.worker.data.file_cache.peer_files import FileServer
 from reknit.worker.links import peer_connection
-from reknit.worker.links.connect_neighbours import Neighbours, WorldMoved
+from reknit.worker.links.connect_neighbors import Neighbors, WorldMoved
 from reknit.worker.links.link import LinkBroken
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_connection import SideServer
+from reknit.worker.process import cpu_priority
 
 from . import events as ev
 from . import instructions as op
@@ -38,16 +39,16 @@ from .recovery import Report
 from .tasks import Result
 
 LEDGER_TIMEOUT = 120.0
-"""Seconds to wait at the end of a run for the broker to store the last ledger records."""
+"""Seconds to wait at the end of a run for the broker to store the last sample ledger records."""
 _OFFLINE_SHARE = 0.1
-"""The share of the grace period that a leaving worker waits for an unreachable broker before it saves."""
+"""The fraction of its grace period that a leaving worker waits for an unreachable broker before it saves."""
 _MAX_NOTICE_BYTES = 1 << 16
 
 _route = functools.lru_cache(maxsize=16)(all_reduce.route)
 
 
 class RingThread(Network):
-    """Owns all connections of one worker.
+    """The thread that performs the ring protocol's network operations and owns the connections to peers.
 
     Args:
         transport: Performs the all-reduce. By default it uses the ring's own links.
@@ -81,10 +82,10 @@ class RingThread(Network):
                 context.secret,
                 context.host,
                 self._on_connection,
-                share_memory=context.lanes,
+                share_memory=context.shared_memory,
                 tls=MutualTls.of(context),
             )
-        self.links = Neighbours(context, listener=self.listener, wait=driver.wait, moved=driver.interrupted)
+        self.links = Neighbors(context, listener=self.listener, wait=driver.wait, moved=driver.interrupted)
         self._uncommitted: list[Buffer] = []  # A link may still read these buffers until it is closed.
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
         driver.network = self
@@ -92,7 +93,7 @@ class RingThread(Network):
     # ---------------------------------------------------------------------------------- Called from other threads
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the thread that performs the ring protocol's network operations."""
         self._thread.start()
 
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
@@ -102,7 +103,7 @@ class RingThread(Network):
         self._driver.send(ev.MembershipChanged(world, trace))
 
     def hand_over(self, timeout: float) -> None:
-        """Send the pending frames and store the ledger, as far as the timeout allows, before this worker exits."""
+        """Before this worker exits, wait up to `timeout` seconds to send pending data and sample ledger records."""
         deadline, ledger = time.monotonic() + timeout, self._driver.ledger
         if (following := self.links.following) is not None:
             following.drain(timeout)
@@ -128,15 +129,15 @@ class RingThread(Network):
             self.listener.close()
 
     def abort_links(self, before: int | None) -> None:
-        """Abort the links of the generations earlier than `before`, or all links if it is None."""
+        """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
         self.links.abort(before)
 
     def restart_catch_up(self) -> None:
-        """Make the catch-up client start over with a new copy of the state."""
+        """Make this joining worker restart its catch-up with a new copy of the training state."""
         self.catch_up_client.invalidate_state()
 
     def stream_result(self, result: Result) -> None:
-        """Queue a committed result on the catch-up streams that this worker serves."""
+        """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
         self.catch_up_server.committed(result)
 
     def _on_connection(self) -> None:
@@ -183,10 +184,12 @@ class RingThread(Network):
             case op.StartCatchUp(members, generation, last_step):
                 self.catch_up_client.follow(members, generation, last_step)
             case op.FinishCatchUp(members, generation, wait):
+                cpu_priority.restore()  # The other members now wait for this worker.
                 complete = wait and self.catch_up_client.wait_for_end(members, generation, self._driver.interrupted)
                 self.catch_up_client.stop()
                 return ev.CatchUpFinished(complete)
             case op.Connect(world, incarnation, bypassed):
+                cpu_priority.restore()
                 self.catch_up_server.serving(world)
                 self._close_links()
                 self.links.link(world.members, incarnation, world.generation, bypassed)
@@ -290,7 +293,7 @@ class RingThread(Network):
             previous, following, operation.step, self._driver.pool.take
         )
         if rolling_hash(committed.settled.chain, buffer) != committed.chain:
-            reason = f"diverged: the result of step {operation.step} arrived other than it was"
+            reason = f"diverged: the result of step {operation.step} was corrupted in transit"
             raise LinkBroken("previous", reason, diverged=True)
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
 

@@ -15,7 +15,7 @@ MIN_INTERVAL = 10  # The steps between two traces at the start of a run.
 
 
 def is_traced(step: int) -> bool:
-    """Return whether a step is sampled: 10, 20, ..., 100, 120, ..., 1000, 1200, ..., 10000, 12000 and so on.
+    """Return whether a step is traced. Steps 10, 20, ..., 100, 120, ..., 1000, 1200, ... are traced.
 
     All workers thus choose the same steps. A run of any length has few traces, and the latest one is always recent.
     """
@@ -24,68 +24,68 @@ def is_traced(step: int) -> bool:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Phase:
-    """One span. The times are in nanoseconds since the epoch."""
+    """A timed part of a training step, such as the forward pass. Times are in nanoseconds since the Unix epoch."""
 
     name: str
-    began: int
+    started: int
     ended: int
     slot: int = -1  # -1 if the span does not belong to a slot.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StepTrace:
-    """One worker's spans of a step."""
+    """The timed phases of one training step on one worker, which are exported as trace spans."""
 
     step: int
     generation: int
-    began: int  # Slightly before the previous result arrived, in nanoseconds since the epoch.
+    started: int  # Slightly before the previous result arrived, in nanoseconds since the epoch.
     opens: bool  # This worker records the root span, because it had the previous result first.
     phases: tuple[Phase, ...]
 
 
 class Timeline:
-    """Tracks the phases of the training thread. Outside of sampled steps, each call only costs a comparison."""
+    """Times the phases of the training steps that are sampled for tracing. Other steps have almost no overhead."""
 
     def __init__(self, record: Callable[[StepTrace], None], optimizers: Iterable[Any] = ()) -> None:
         self._record = record
         self._step = self._slot = -1  # The sampled step and the current slot, or -1.
         self._phases: list[Phase] = []
-        self._began = self._last = self._optimizer_start = 0
+        self._started = self._last = self._optimizer_start = 0
         self._hooks = [optimizer.register_step_pre_hook(self._before_optimizer) for optimizer in optimizers]
         self._hooks += [optimizer.register_step_post_hook(self._after_optimizer) for optimizer in optimizers]
 
     def mark(self, name: str) -> None:
-        """End the current phase, and give it this name."""
+        """Record the time since the previous phase ended as a phase called `name`, if this step is traced."""
         if self._step >= 0:
             now = time.time_ns()
             self._phases.append(Phase(name, self._last, now, self._slot))
             self._last = now
 
     def fetched(self, slot: int) -> None:
-        """End the phase that has loaded a slot's data."""
+        """Record the end of the data loading phase of a micro-batch, if this step is traced."""
         self._slot = slot
         self.mark("step.data")
 
     def computed(self) -> None:
-        """End a slot. If the script has not marked the start of the backward pass, the slot is a single phase."""
+        """Record the end of a micro-batch. Without `step.backward`, its forward and backward passes form one phase."""
         if self._phases and self._phases[-1].name == "step.data":
             self.mark("step.compute")
         self._slot = -1
 
     def result(self, step: int, generation: int, *, opens: bool) -> None:
-        """End a step because its result has arrived, record it if it is sampled, and start the next step."""
+        """Finish the trace of a step whose all-reduce result has arrived, and start timing the next step if due."""
         if self._step == step >= 0 and any(phase.slot >= 0 for phase in self._phases):
             self.mark("step.reduce")
             # Other workers may have applied that result slightly earlier, and no span may precede the root.
-            margin = (self._last - self._began) // 20
-            self._record(StepTrace(step, generation, self._began - margin, opens, tuple(self._phases)))
+            margin = (self._last - self._started) // 20
+            self._record(StepTrace(step, generation, self._started - margin, opens, tuple(self._phases)))
         self._step, self._phases = -1, []
         if is_traced(step + 1):
             self._step = step + 1
-            self._began = self._last = time.time_ns()
+            self._started = self._last = time.time_ns()
 
     def close(self) -> None:
-        """Remove the optimizer hooks."""
+        """Remove the hooks that time the optimizer steps."""
         while self._hooks:
             self._hooks.pop().remove()
 

@@ -13,15 +13,15 @@ from reknit.worker.collective.step_agreement import Committed
 
 
 class Sender(Protocol):
-    """The send progress of a link."""
+    """The interface for querying how much of its queued data a ring connection has sent."""
 
     @property
     def closed(self) -> bool:
-        """Whether the link is closed."""
+        """Whether the connection to the ring neighbor is closed."""
 
     @property
     def done(self) -> int:
-        """The ticket of the latest frame that was sent completely."""
+        """The sequence number of the latest frame that this connection has sent completely."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -38,7 +38,7 @@ class Result:
 
     @property
     def sending(self) -> bool:
-        """Whether a link or a catch-up stream may still read the buffer."""
+        """Whether the result's buffer may still be in use for sending to a ring neighbor or a joining worker."""
         return self.holds > 0 or (self.link is not None and not self.link.closed and self.link.done < self.ticket)
 
 
@@ -66,13 +66,13 @@ class CopyRequest:
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """Start training at `step`, and send `StepStarted`."""
+    """Instructs the training thread to start training at `step` and to reply with `StepStarted`."""
 
     step: int
 
 
 class Compute(msgspec.Struct, frozen=True):
-    """Compute a slot, and send `SlotComputed`. An `orphan` slot was taken over from a failed worker."""
+    """Instructs the training thread to compute a micro-batch. `orphan` means that its owner has failed."""
 
     step: int
     slot: int
@@ -80,50 +80,50 @@ class Compute(msgspec.Struct, frozen=True):
 
 
 class Audit(msgspec.Struct, frozen=True):
-    """Compute a slot redundantly, and send `SlotAudited`. The gradient is compared but not used."""
+    """Instructs the training thread to compute a micro-batch redundantly. The gradient is only compared."""
 
     step: int
     slot: int
 
 
 class Verify(msgspec.Struct, frozen=True):
-    """Compute the digest of the current weights, and send `DigestComputed`."""
+    """Instructs the training thread to compute the digest of its weights and to reply with `DigestComputed`."""
 
     step: int
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Apply the result of a committed step, and send `StepStarted` for the next step."""
+    """Instructs the training thread to apply the all-reduce result of a committed step."""
 
     step: int
     result: Result
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """Copy the state for syncing workers. Send `CopyStarted`, and then `CopyFinished` or `CopyFailed`."""
+    """Instructs the training thread to copy its training state for the workers that are syncing from it."""
 
     step: int
 
 
 class Load(msgspec.Struct, frozen=True):
-    """Load the state that was received from another worker, and send `StateLoaded`."""
+    """Instructs the training thread to load the training state that was received from another worker."""
 
     state: StateCopy
 
 
 class Restore(msgspec.Struct, frozen=True):
-    """No worker has the run's state. Restore a checkpoint or keep the initial state, and send `StateRestored`."""
+    """Instructs the training thread to restore a saved or initial state, because no worker has the current one."""
 
 
 class Rejoin(msgspec.Struct, frozen=True):
-    """Register with the job again after an eviction. The protocol has already started a new incarnation."""
+    """Instructs the training thread to register this worker with the job again after an eviction."""
 
     last_step: int  # The latest step whose result this worker has, or -1.
     has_state: bool  # The worker may be able to catch up from its own state.
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """Leave the training loop, because this worker was drained or the run was stopped."""
+    """Instructs the training thread to exit its loop, because this worker was drained or the run was stopped."""
 
     reason: str
 

@@ -25,7 +25,11 @@ Subject = Literal["result", "weights", "state"]
 
 _SCRIPT_THRESHOLD = 5  # The number of differing sketch bytes, out of eight, that a bit flip cannot explain.
 _PLURAL: dict[Subject, str] = {"result": "results", "weights": "weights", "state": "states"}
-_DIFFERENT: dict[Subject, str] = {"result": "another result", "weights": "other weights", "state": "another state"}
+_DIFFERENT: dict[Subject, str] = {
+    "result": "a different result",
+    "weights": "different weights",
+    "state": "a different state",
+}
 
 
 class Diverged(ReknitError):
@@ -34,7 +38,7 @@ class Diverged(ReknitError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Ballot:
-    """One member's digest."""
+    """One worker's digest, which counts as its vote when the workers' states are compared."""
 
     worker: str
     digest: int  # 0 if the member has not computed it.
@@ -44,7 +48,7 @@ class Ballot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Mismatch:
-    """A member whose digest differs from the correct one."""
+    """Describes a worker whose state digest differs from the correct digest."""
 
     worker: str
     what: Subject
@@ -57,9 +61,9 @@ class Mismatch:
     def describe(self, step: int) -> str:
         """Describe the mismatch for a log message."""
         if self.by == "own":
-            return f"{self.worker} found its own {_PLURAL[self.what]} changed in step {step}"
-        cause = ", which its script has made" if self.by == "script" else ""
-        return f"{self.worker} held {_DIFFERENT[self.what]} in step {step} than the majority{cause}"
+            return f"{self.worker} detected corruption of its own {_PLURAL[self.what]} in step {step}"
+        cause = ", caused by its script" if self.by == "script" else ""
+        return f"{self.worker} had {_DIFFERENT[self.what]} than the majority in step {step}{cause}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,13 +76,14 @@ class VoteResult:
 
 
 def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteResult:
-    """Find the digest that more than half of the independent voters have. `where` is used in the error message.
+    """Find the state digest that more than half of the workers agree on, and the workers that disagree.
 
-    An unverified member only repeats the state of the member that it was copied from. Unverified members with the same
-    digest therefore count as one voter, and they do not count at all if a verified member has that digest.
+    A worker whose state was copied from a peer and not verified since is not an independent voter. Such workers with
+    the same digest count as one voter, and they do not count at all if a verified worker has that digest. `what` and
+    `where` describe the compared data in the results and in the error message.
 
     Raises:
-        Diverged: The digests differ, all members have voted, and there is no majority.
+        Diverged: The digests differ, all workers have voted, and there is no majority.
     """
     digests = {b.digest for b in ballots if b.digest}
     if len(digests) <= 1:
@@ -93,8 +98,8 @@ def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteR
             return VoteResult(need_digest=missing)
         votes = ", ".join(f"{b.worker} {b.digest:016x}" for b in ballots if b.digest)
         raise Diverged(
-            f"the workers hold different {_PLURAL[what]} {where} and no majority says which is right ({votes})",
-            hint="none of it was committed: the run goes back to its last checkpoint",
+            f"the workers have different {_PLURAL[what]} {where}, and there is no majority ({votes})",
+            hint="the step was not committed; the run resumes from its latest checkpoint",
         )
     outvoted = [b for b in ballots if b.digest not in (0, right)]
     return VoteResult(
@@ -103,7 +108,7 @@ def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteR
 
 
 def minority(what: Subject, where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
-    """Return the members that are outvoted. Unlike `majority_vote`, this returns nothing if there is no majority."""
+    """Return the workers whose digests differ from the majority, or an empty tuple if there is no majority."""
     try:
         return majority_vote(what, where, ballots).wrong
     except Diverged:
@@ -121,7 +126,7 @@ def _cause(wrong: Ballot, right: int, ballots: Sequence[Ballot]) -> Literal["maj
 
 @dataclasses.dataclass(slots=True)
 class WeightsCheck:
-    """The latest digest of this worker's weights, and the history of its comparisons. Part of the protocol state."""
+    """The latest digest of this worker's weights, and the outcomes of comparing it with other workers."""
 
     enabled: bool = False  # This is the same on all workers of a run.
     step: int = -1  # The step that the digest belongs to, or -1 if there is no valid digest.
@@ -136,24 +141,24 @@ class WeightsCheck:
     script_mismatches: int = 0  # How often a mismatch was attributed to this worker's script.
 
     def digest_of(self, step: int) -> int:
-        """Return the digest of the weights for a step, or 0 if it was not taken."""
+        """Return the digest of this worker's weights in `step`, or 0 if it has not been computed."""
         return self.digest if step == self.step else 0
 
     def record(self, step: int, digest: int, *, state: int = 0, sketch: int = 0) -> None:
-        """Store a new digest."""
+        """Store the digests of the weights and of the optimizer state that were computed in `step`."""
         self.step, self.digest, self.state, self.sketch = step, digest, state, sketch
 
     def invalidate(self) -> None:
-        """Discard the digest, so that the training thread takes a new one."""
+        """Discard the stored digest of the weights, so that the training thread computes a new one."""
         self.step, self.digest, self.state = -1, 0, 0
 
     def reset_for_sync(self) -> None:
-        """Prepare for weights from another worker, which have not been compared yet."""
+        """Discard the digest and mark the weights as unverified, because a peer's weights will replace them."""
         self.invalidate()
         self.verified, self.mismatch = False, ""
 
     def found_wrong(self, reason: str, mismatch: Mismatch) -> None:
-        """Record a mismatch that this worker has detected itself."""
+        """Record that this worker has detected corruption in its own weights or in a stored all-reduce result."""
         self.mismatch, self.corrupted = reason, True
         if mismatch.what == "weights":
             # No vote classifies this mismatch. If it recurs after a resync, the worker must be evicted eventually.
@@ -161,7 +166,7 @@ class WeightsCheck:
             self.script_mismatches += self.self_detected > 1
 
     def compare(self, step: int, agreed: int) -> bool:
-        """Compare with the digest that the ring has agreed on. Returns False only if both are known and differ."""
+        """Return False if this worker's weight digest differs from `agreed`. Unknown digests count as equal."""
         own = self.digest_of(step)
         if not agreed or not own:
             return True
@@ -173,7 +178,7 @@ class WeightsCheck:
 
 
 class DataQueries(NamedTuple):
-    """The protocol's read-only questions about the training data."""
+    """The callbacks through which the ring protocol obtains information about the training data."""
 
     used_slots: Callable[[int], int]  # The number of slots of a step that contain samples.
     samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()  # The sample IDs, for error messages.
@@ -183,7 +188,7 @@ class DataQueries(NamedTuple):
 
 
 class StepView(Protocol):
-    """The part of the protocol state that an audit depends on."""
+    """The part of the ring protocol's state that determines which micro-batches are computed redundantly."""
 
     worker: str
     generation: int
@@ -192,11 +197,11 @@ class StepView(Protocol):
     owners: tuple[Range, ...]
 
     def own_slots(self) -> list[int]:
-        """Return this worker's nonempty slots of the step in progress."""
+        """Return the indices of this worker's nonempty micro-batches in the current step."""
 
 
 class AuditState:
-    """The slots that this worker must compute redundantly, and their digests. Part of the protocol state."""
+    """Tracks the micro-batches that this worker computes redundantly to detect corruption, and their digests."""
 
     def __init__(self, view: StepView, data: DataQueries, *, enabled: bool) -> None:
         self.enabled = enabled
@@ -215,11 +220,11 @@ class AuditState:
         self._contested: int | None = None
 
     def covers(self, step: int, slot: int) -> bool:
-        """Return whether this worker has to report the digests of a slot."""
+        """Return whether a micro-batch is computed redundantly, so that this worker must report its digests."""
         return step == self._view.step and slot in self._required()
 
     def next_slot(self) -> int | None:
-        """Return a slot that this worker still has to compute for the audit of the step in progress."""
+        """Return the next micro-batch that this worker must compute for comparison in this step, or None."""
         required = self._required()
         if not required:
             return None
@@ -227,7 +232,7 @@ class AuditState:
         return next((slot for slot, times in required.items() if done[slot] < times), None)
 
     def record(self, step: int, slot: int, batch: int, gradient: int, caught: str = "") -> None:
-        """Store the digests of a slot that this worker has computed."""
+        """Store the data and gradient digests of a micro-batch, for comparison with other workers."""
         skipped = bool(caught) and caught not in self._common_errors
         if skipped:
             self.caught = caught
@@ -236,12 +241,12 @@ class AuditState:
             self._attempts.append(Attempt(slot, self._view.worker, batch, gradient, skipped, self.unproven))
 
     def contest(self, slot: int) -> None:
-        """Require several attempts at a slot on which the workers disagree."""
+        """Make this worker recompute a micro-batch several times, because the workers' results for it differ."""
         self._move_to(self._view.step)
         self._contested = slot
 
     def report(self) -> tuple[Attempt, ...]:
-        """Return the attempts for the control message. An epoch's sample order is included once in each ring."""
+        """Return this step's micro-batch digests for comparison, and the sample order's digest if it is unverified."""
         view, order = self._view, self._data.order(self._view.step)
         if order is None or not view.own_slots() or self._agreed_order == (view.generation, order[0]):
             return tuple(self._current_attempts())
@@ -249,7 +254,7 @@ class AuditState:
         return *self._current_attempts(), drawn
 
     def committed(self, step: int, verdict: Verdict) -> None:
-        """Note that this worker's ring has agreed on a step, and thereby on the sample order of its epoch."""
+        """Record that a step passed its comparison, which also verifies the sample order of its epoch."""
         order = self._data.order(step)
         self._agreed_order = None if order is None else (self._view.generation, order[0])
         if self.caught and verdict.checked:
@@ -257,7 +262,7 @@ class AuditState:
         self.caught = ""
 
     def follow(self, committed: Committed) -> None:
-        """Apply a committed step, whether or not this worker took part. New owners are audited more often."""
+        """Update the redundant computation schedule after a committed step. New workers are checked more often."""
         step, owners = committed.step, committed.owners
         if not self._owners == owners == committed.settled.owners:
             active = frozenset(r.worker for r in owners if r.end > r.first)
@@ -273,12 +278,12 @@ class AuditState:
         self._move_to(step + 1)
 
     def reset_for_sync(self) -> None:
-        """Discard the attempts, because they were computed with weights that will be replaced."""
+        """Discard the micro-batch digests, because they were computed with weights that will be replaced."""
         self._attempts = []
         self.unproven = True
 
     def last_verified_step(self, workers: Iterable[str], step: int) -> int:
-        """Return the latest step before `step` that was audited, or in which none of these workers had slots."""
+        """Return the latest step before `step` that was verified redundantly or that `workers` did not compute."""
         return max(self.last_compared, min(self._first_steps.get(worker, step) for worker in workers) - 1)
 
     def _move_to(self, step: int) -> None:
@@ -289,7 +294,7 @@ class AuditState:
         return self._attempts if self._step == self._view.step else []
 
     def _required(self) -> dict[int, int]:
-        """Return how often this worker has to compute each audited slot, including its own slots."""
+        """Return how often this worker must compute each micro-batch that is compared in the current step."""
         view, step = self._view, self._view.step
         if self._step == step and self._contested is not None:  # A skipped slot is contested even without an audit.
             return {self._contested: redundant_computation.ATTEMPTS} if view.own_slots() else {}

@@ -1,13 +1,11 @@
-"""Writes this worker's part of a checkpoint: chunks of the flat bytes as safetensors files, and the index.
+"""Writes this worker's part of a checkpoint: chunks of the serialized state as safetensors files, and the index.
 
-    writer.write(snapshot, checkpoint, assign(numbers, writers)[me], writers=writers)
-    …post(CheckpointWritten) for each file that is durable, or once post(CheckpointFailed)
+The writer publishes ``CheckpointWritten`` for each durable file, or ``CheckpointFailed`` once. Files for an object
+store are first written to the local disk and then uploaded.
 
-What goes to an object store is written to this node's disk first, and uploaded from there.
-
-The cut does not depend on how many workers there are, so any number of them can write or read it. Each file is one
-tensor of bytes named `flat`; which tensors of the model are in it, the index tells. Nothing here waits for another
-worker: there is no collective in a save.
+The chunk boundaries do not depend on the number of workers, so any number of workers can write or read a checkpoint.
+Each file contains one byte tensor named ``flat``, and the index maps the model's tensors to it. Saving uses no
+collectives, so a writer never waits for another worker.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from typing import TypeVar
 import msgspec
 import xxhash
 
-from reknit.checkpoint.local_cache import PRIVATE, folder_here, forget_older
+from reknit.checkpoint.local_cache import PRIVATE, local_directory, prune_cache
 from reknit.checkpoint.manifest import INDEX_NUMBER, chunk_file, directory_name
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
@@ -36,23 +34,26 @@ from reknit.events import CheckpointFailed, CheckpointWritten
 from reknit.runtime import log
 from reknit.runtime.atomic_file import PAGE, DurableFile, make_directory
 from reknit.runtime.errors import StoreUnreachable
-from reknit.worker.process.cpu_priority import stand_back
+from reknit.worker.process.cpu_priority import lower_thread_priority
 
 from .snapshot import Snapshot
 
 CHUNK_BYTES = 16 * 1024 * 1024
-_PIECE = 4 * 1024 * 1024  # hashed and written at a time; between two a cancelled write ends
-WORD = 3.0
-"""Seconds to wait, where a file has vanished, for the word that its checkpoint is over: the service tidies up first."""
+_PIECE = 4 * 1024 * 1024  # Bytes that are hashed and written between two checks for cancellation.
+CANCELLATION_TIMEOUT = 3.0
+"""Seconds to wait for a checkpoint's cancellation event after one of its files disappears.
+
+The checkpoint service deletes the files before it publishes that event.
+"""
 _log = log.get("checkpoint")
 
 
 class _Cancelled(Exception):
-    """The checkpoint was given up while it was written."""
+    """The checkpoint was cancelled while it was being written."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Order:
+class _WriteRequest:
     snapshot: Snapshot
     checkpoint: str
     writers: tuple[str, ...]
@@ -60,38 +61,38 @@ class _Order:
 
 
 class Writer:
-    """Writes on a thread of its own; the worker goes on whatever happens to the disk.
+    """Writes checkpoint files on a background thread, so that a slow or failing disk does not stop training.
 
     Args:
-        post: called on the writer's thread for each durable file, and once for a checkpoint that could not be written.
-        finite: says whether the weights of a snapshot are; asked by who writes the index.
+        post: Called on the writer's thread for each durable file, and once for each checkpoint that fails.
+        finite: Returns whether a snapshot's weights are finite. Only the writer of the index calls it.
     """
 
     def __init__(
         self,
-        worker: str,  # this worker's name; part of the file names, so two writers never touch one file
+        worker: str,  # It is part of the file names, so that two writers never use the same file.
         *,
         job: str,
-        checkpoint_dir: Path | str,  # folder of all jobs' checkpoints, or its address
+        checkpoint_dir: Path | str,  # The directory or URL that contains the checkpoints of all jobs.
         post: Callable[[CheckpointWritten | CheckpointFailed], None],
-        chunk_bytes: int = CHUNK_BYTES,  # where the flat bytes are cut; the same on all workers
+        chunk_bytes: int = CHUNK_BYTES,  # Must be the same on all workers.
         finite: Callable[[Snapshot], bool] = lambda _snapshot: True,
-        keep: int = 3,  # copies that stay on this node of what is in an object store
-        upload_limit: float = 0.0,  # bytes a second, 0: none
+        keep: int = 3,  # Number of local copies to keep of checkpoints in an object store.
+        upload_limit: float = 0.0,  # In bytes per second; 0 means no limit.
     ) -> None:
         self._worker = worker
-        self._root = folder_here(checkpoint_dir) / job
+        self._root = local_directory(checkpoint_dir) / job
         self._uploads = Uploads(str(checkpoint_dir), job, upload_limit) if is_address(str(checkpoint_dir)) else None
         self._keep = keep
         self._post = post
         self.chunk_bytes = chunk_bytes
         self._finite = finite
-        self._orders: queue.SimpleQueue[_Order | None] = queue.SimpleQueue()
-        self._given_up: set[str] = set()
+        self._requests: queue.SimpleQueue[_WriteRequest | None] = queue.SimpleQueue()
+        self._cancelled: set[str] = set()
         self._checks: dict[str, Callable[[], str]] = {}
-        self._queued: list[str] = []  # checkpoints of the orders that are not done
+        self._queued: list[str] = []  # The checkpoint ID of each unfinished request.
         self._closing = False
-        self._word = threading.Condition()
+        self._condition = threading.Condition()
         self._thread: threading.Thread | None = None
 
     def write(
@@ -103,125 +104,133 @@ class Writer:
         writers: Sequence[str] = (),
         held: bool = False,
     ) -> None:
-        """Write these files of the snapshot as part of a checkpoint; returns at once.
+        """Queue chunks of a snapshot for writing, and return immediately.
 
         Args:
-            chunks: numbers of the files, -1 for the index; called again with more of them when a writer was lost.
-            writers: all who hold a copy of this state, in ring order, told to the service with each file: when one of
-                them dies, its part (by `assign`) is given to the others.
-            held: nothing is reported before `release`: whether the state is the run's is not known yet.
+            chunks: The chunk numbers; -1 is the index. If another writer fails, this is called again with more chunks.
+            writers: All workers that hold this snapshot, in ring order. The checkpoint service reassigns the chunks of
+                a failed writer among them.
+            held: Whether to withhold all reports until `release` is called, because the state is not yet verified.
         """
         if not chunks:
             return
         if not held and checkpoint not in self._checks:
             self.release(checkpoint)
-        with self._word:
+        with self._condition:
             self._queued.append(checkpoint)
-        self._orders.put(_Order(snapshot, checkpoint, tuple(writers), tuple(chunks)))
+        self._requests.put(_WriteRequest(snapshot, checkpoint, tuple(writers), tuple(chunks)))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="checkpoint-writer", daemon=True)
             self._thread.start()
 
     def release(self, checkpoint: str, check: Callable[[], str] = str) -> None:
-        """The state is known to be the run's: files of the checkpoint are reported, if nothing is wrong with the copy.
+        """Allow a checkpoint's files to be reported as written, once the training state has been verified.
 
         Args:
-            check: says what is, called on the writer's thread.
+            check: Validates the snapshot on the writer's thread. It returns an error message, or an empty string.
         """
-        with self._word:
-            if checkpoint not in self._given_up:
-                newest = next(reversed(self._checks), "")
-                kept = {name: one for name, one in self._checks.items() if name == newest or name in self._queued}
+        with self._condition:
+            if checkpoint not in self._cancelled:
+                latest = next(reversed(self._checks), "")
+                kept = {name: one for name, one in self._checks.items() if name == latest or name in self._queued}
                 self._checks = {**kept, checkpoint: check}
-            self._word.notify_all()
+            self._condition.notify_all()
 
     def cancel(self, checkpoint: str) -> None:
-        """Stop writing a checkpoint that was given up or is committed; nothing is reported for it any more."""
-        with self._word:
-            self._given_up.add(checkpoint)
+        """Stop writing and reporting a checkpoint, because it was aborted or has already been committed."""
+        with self._condition:
+            self._cancelled.add(checkpoint)
             self._checks.pop(checkpoint, None)
-            self._word.notify_all()
+            self._condition.notify_all()
 
     def close(self, timeout: float) -> bool:
-        """Finish what was asked for and released; return False if it was not done within `timeout` seconds."""
+        """Finish writing all verified checkpoints, and stop the writer thread. Returns False on timeout."""
         if self._thread is None:
             return True
-        with self._word:
+        with self._condition:
             self._closing = True
-            self._word.notify_all()
-        self._orders.put(None)
+            self._condition.notify_all()
+        self._requests.put(None)
         self._thread.join(timeout)
         return not self._thread.is_alive()
 
     def _run(self) -> None:
-        while (order := self._orders.get()) is not None:
+        while (request := self._requests.get()) is not None:
             try:
-                if order.checkpoint not in self._given_up:
-                    self._write(order)
+                if request.checkpoint not in self._cancelled:
+                    self._write(request)
             except _Cancelled:
-                _log.debug("checkpoint cancelled while it was written", checkpoint=order.checkpoint)
-            except Exception as error:  # noqa: BLE001 - a callback that raises must not end all later saves
-                _log.error("checkpoint not reported", checkpoint=order.checkpoint, exc_info=error)
+                _log.debug("checkpoint was cancelled during the write", checkpoint=request.checkpoint)
+            except Exception as error:  # noqa: BLE001 - a failing callback must not prevent later checkpoints
+                _log.error("failed to report the checkpoint", checkpoint=request.checkpoint, exc_info=error)
             finally:
-                with self._word:
-                    self._queued.remove(order.checkpoint)
-                del order  # and the snapshot with it: its memory is wanted for the next one
+                with self._condition:
+                    self._queued.remove(request.checkpoint)
+                del request  # Free the snapshot's memory for the next snapshot.
 
-    def _write(self, order: _Order) -> None:
-        directory = self._root / directory_name(order.snapshot.step, order.checkpoint)
+    def _write(self, request: _WriteRequest) -> None:
+        directory = self._root / directory_name(request.snapshot.step, request.checkpoint)
         try:
             if self._uploads is None:
                 make_directory(directory)
             else:
                 make_directory(directory, PRIVATE)
-                forget_older(self._root, self._keep + 1)  # this one is there already
+                prune_cache(self._root, self._keep + 1)  # The count includes the directory just created.
             files: dict[str, CheckpointWritten] = {}
-            with contextlib.closing(side_by_side(order.chunks, partial(self._write_file, directory, order))) as durable:
+            with contextlib.closing(
+                map_concurrently(request.chunks, partial(self._write_file, directory, request))
+            ) as durable:
                 for written in durable:
                     if not files:
-                        if why := self._wrong_with(order.checkpoint):
-                            self._fail(order, f"{self._worker}: {why}")
+                        if problem := self._verify(request.checkpoint):
+                            self._fail(request, f"{self._worker}: {problem}")
                             return
-                        written = msgspec.structs.replace(written, cost=written.cost + order.snapshot.seconds)  # noqa: PLW2901
-                    if order.checkpoint in self._given_up:
+                        written = msgspec.structs.replace(written, cost=written.cost + request.snapshot.seconds)  # noqa: PLW2901
+                    if request.checkpoint in self._cancelled:
                         raise _Cancelled
                     files[written.file] = written
                     self._post(msgspec.structs.replace(written, waits=self._uploads is not None))
             if self._uploads is not None:
-                for name in self._uploads.send(directory, files, partial(self._is_over, order.checkpoint)):
+                for name in self._uploads.send(directory, files, partial(self._is_cancelled, request.checkpoint)):
                     self._post(files[name])
         except StoreUnreachable as error:
-            if not self._is_over(order.checkpoint, 0.0):
-                self._fail(order, f"{self._worker}: {error}; what it wrote stays in {directory}")
+            if not self._is_cancelled(request.checkpoint, 0.0):
+                self._fail(request, f"{self._worker}: {error}; the files that it wrote remain in {directory}")
         except OSError as error:
-            # what is gone may have been removed by the service (committed without us, or given up), or by anybody else
-            if self._is_over(order.checkpoint, WORD if isinstance(error, FileNotFoundError) else 0.0):
+            # The service deletes the directory of an aborted checkpoint, and files that a commit did not need.
+            if self._is_cancelled(
+                request.checkpoint, CANCELLATION_TIMEOUT if isinstance(error, FileNotFoundError) else 0.0
+            ):
                 raise _Cancelled from None
-            self._fail(order, f"{self._worker} cannot write to {directory}: {error.strerror or error}")
+            self._fail(request, f"{self._worker} cannot write to {directory}: {error.strerror or error}")
 
-    def _wrong_with(self, checkpoint: str) -> str:
-        """Wait until the checkpoint is released, and check it; what is wrong, empty if nothing is."""
-        with self._word:
-            self._word.wait_for(lambda: self._closing or checkpoint in self._checks or checkpoint in self._given_up)
+    def _verify(self, checkpoint: str) -> str:
+        """Wait until `release` is called for a checkpoint, then validate it. Returns an error message, or ""."""
+        with self._condition:
+            self._condition.wait_for(
+                lambda: self._closing or checkpoint in self._checks or checkpoint in self._cancelled
+            )
             check = self._checks.get(checkpoint)
         if check is None:
             raise _Cancelled
         return check()
 
-    def _is_over(self, checkpoint: str, within: float) -> bool:
-        """True if the checkpoint is known to be given up or committed, now or within so many seconds."""
-        with self._word:
-            return self._word.wait_for(lambda: checkpoint in self._given_up, within)
+    def _is_cancelled(self, checkpoint: str, within: float) -> bool:
+        """Return whether the checkpoint is cancelled now or within ``within`` seconds."""
+        with self._condition:
+            return self._condition.wait_for(lambda: checkpoint in self._cancelled, within)
 
-    def _fail(self, order: _Order, reason: str) -> None:
-        self.cancel(order.checkpoint)
+    def _fail(self, request: _WriteRequest, reason: str) -> None:
+        self.cancel(request.checkpoint)
         self._post(
-            CheckpointFailed(checkpoint=order.checkpoint, reason=reason, step=order.snapshot.step, worker=self._worker)
+            CheckpointFailed(
+                checkpoint=request.checkpoint, reason=reason, step=request.snapshot.step, worker=self._worker
+            )
         )
 
-    def _write_file(self, directory: Path, order: _Order, chunk: int) -> CheckpointWritten:
-        began, used = time.monotonic(), time.thread_time()
-        snapshot = order.snapshot
+    def _write_file(self, directory: Path, request: _WriteRequest, chunk: int) -> CheckpointWritten:
+        started, used = time.monotonic(), time.thread_time()
+        snapshot = request.snapshot
         total = snapshot.layout.total
         name = chunk_file(chunk, self._worker)
         if chunk == INDEX_NUMBER:
@@ -231,19 +240,19 @@ class Writer:
             first, end = chunk_span(total, self.chunk_bytes, chunk)
             body = snapshot.memory[first:end]
             head = safetensors_header(
-                len(body), checkpoint=order.checkpoint, step=snapshot.step, chunk=chunk, first=first
+                len(body), checkpoint=request.checkpoint, step=snapshot.step, chunk=chunk, first=first
             )
         hasher = xxhash.xxh3_128()
         with DurableFile(directory / name, direct=self._uploads is None) as file:
             for data in (memoryview(head), body):
                 for at in range(0, len(data), _PIECE):
-                    if order.checkpoint in self._given_up:
+                    if request.checkpoint in self._cancelled:
                         raise _Cancelled
                     piece = data[at : at + _PIECE]
                     hasher.update(piece)
                     file.write(piece)
         return CheckpointWritten(
-            checkpoint=order.checkpoint,
+            checkpoint=request.checkpoint,
             step=snapshot.step,
             worker=self._worker,
             file=name,
@@ -254,18 +263,18 @@ class Writer:
             generation=snapshot.generation,
             chain=snapshot.chain,
             layout=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([one.size for one in snapshot.layout.entries])),
-            seconds=time.monotonic() - began,
-            writers=order.writers,
+            seconds=time.monotonic() - started,
+            writers=request.writers,
             finite=chunk != INDEX_NUMBER or self._finite(snapshot),
             cost=time.thread_time() - used,
         )
 
 
 def safetensors_header(size: int, **facts: int | str) -> bytes:
-    """Return the head of a safetensors file with one tensor `flat` of `size` bytes.
+    """Return the header of a safetensors file that contains one tensor ``flat`` of ``size`` bytes.
 
-    Format: u64 length, then JSON padded with spaces (https://github.com/huggingface/safetensors), here until the tensor
-    begins with a page.
+    The header is a 64-bit length followed by JSON (https://github.com/huggingface/safetensors). It is padded with
+    spaces so that the tensor is page-aligned.
     """
     header = {
         "__metadata__": {name: str(value) for name, value in facts.items()},
@@ -277,41 +286,42 @@ def safetensors_header(size: int, **facts: int | str) -> bytes:
 
 
 class Uploads:
-    """Uploads several files at a time, together at most at a given rate.
+    """Uploads checkpoint files to an object store concurrently, with a limit on their combined rate.
 
     Args:
-        address: of all jobs' checkpoints.
-        limit: bytes a second that this worker may send on average, 0: all that the line takes.
+        address: The URL that contains the checkpoints of all jobs.
+        limit: The maximum average rate in bytes per second; 0 means no limit.
     """
 
     def __init__(self, address: str, job: str, limit: float = 0.0) -> None:
         self._job = ObjectPath.at(address) / job
         self._limit = limit
         self._lock = threading.Lock()
-        self._free_at = 0.0  # when the next file may go
+        self._free_at = 0.0  # The earliest time at which the next upload may start.
 
-    def send(self, directory: Path, files: Iterable[str], given_up: Callable[[float], bool]) -> Iterator[str]:
-        """Upload files of a checkpoint's directory; yields the name of each once the store has it.
+    def send(self, directory: Path, files: Iterable[str], cancelled: Callable[[float], bool]) -> Iterator[str]:
+        """Upload files from a checkpoint's directory, and yield the name of each when it is stored.
 
         Args:
-            given_up: waits for so many seconds at most, and says if the checkpoint is over; then the rest stays here.
+            cancelled: Waits for at most the given number of seconds, and returns whether the checkpoint was cancelled.
+                The remaining files are then skipped.
 
         Raises:
-            StoreUnreachable: the store does not take them.
+            StoreUnreachable: If an upload fails.
         """
 
         def one(name: str) -> str:
             data = (directory / name).read_bytes()
-            if given_up(self._wait_for(len(data))):
+            if cancelled(self._wait_for(len(data))):
                 return ""
             (self._job / directory.name / name).write_bytes(data)
             return name
 
-        with contextlib.closing(side_by_side(tuple(files), one)) as sent:
+        with contextlib.closing(map_concurrently(tuple(files), one)) as sent:
             yield from filter(None, sent)
 
     def _wait_for(self, size: int) -> float:
-        """Seconds until a file of this size may go."""
+        """Reserve bandwidth for a file of ``size`` bytes, and return the seconds to wait before uploading it."""
         if not self._limit:
             return 0.0
         with self._lock:
@@ -321,27 +331,30 @@ class Uploads:
             return at - now
 
 
-AT_ONCE = 4
+MAX_THREADS = 4
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-def side_by_side(items: Sequence[T], work: Callable[[T], R]) -> Generator[R, None, None]:
-    """Yield what `work` makes of each item when it is done; the first error is raised, and no further item begun."""
+def map_concurrently(items: Sequence[T], work: Callable[[T], R]) -> Generator[R, None, None]:
+    """Apply ``work`` to the items on several threads and yield the results as they complete.
+
+    Stop at the first error.
+    """
     left, done = deque(items), queue.SimpleQueue[R | BaseException]()
 
     def run() -> None:
-        stand_back()
+        lower_thread_priority()
         with contextlib.suppress(IndexError):
             while True:
                 item = left.popleft()
                 try:
                     done.put(work(item))
-                except BaseException as error:  # noqa: BLE001 - raised where it is waited for
+                except BaseException as error:  # noqa: BLE001 - the consuming thread raises it
                     done.put(error)
 
-    # no pool: the interpreter would wait for its threads at the end, and a disk may be gone for good
-    threads = [threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:AT_ONCE]]
+    # A thread pool would be joined at interpreter exit, which could hang forever on an unresponsive disk.
+    threads = [threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:MAX_THREADS]]
     for thread in threads:
         thread.start()
     try:

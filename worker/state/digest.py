@@ -1,8 +1,8 @@
-"""A digest of the weights that a step is computed with, taken every step; equal bits have equal digests.
+"""Computes the digest of the weights that the workers compare in every step.
 
-What is digested: every parameter of the tracked modules, and their buffers as they were before the step (forward has
-changed the live ones). Tensors are read where they lie, in a fixed order, without a copy and without the GIL; on a GPU
-they are copied to the host first.
+The digest covers all parameters of the tracked modules, and their buffers as they were before the step's forward
+passes. CPU tensors are hashed in place, in a fixed order and without holding the GIL. GPU tensors are first copied to
+the host.
 """
 
 from __future__ import annotations
@@ -20,45 +20,45 @@ from .tracked import Tracked
 
 Named = tuple[str, torch.Tensor]
 _Known = tuple[torch.Tensor, int, memoryview]
-"""A parameter, where it lay, and its bytes there."""
+"""A cache entry for hashing a parameter: the parameter, its last known data pointer, and a view of its bytes."""
 
-_AS_THEY_ARE = frozenset({torch.float32, torch.int64, torch.bool})
+_FAST_PATH_DTYPES = frozenset({torch.float32, torch.int64, torch.bool})
 SPOTS = 8
 _SPOT = 64
-"""Bytes that are looked at in each."""
+"""Number of bytes that `WeightsDigest.sketch` samples at each position."""
 
 
 class WeightsDigest:
-    """Digests parameters and buffers.
+    """Computes digests of parameters and buffers.
 
     Args:
-        look: returns (parameters, names) if they are others now than they were, else None.
+        look: Returns the new (parameters, names) if the model's structure has changed, and None otherwise.
     """
 
     def __init__(
         self,
-        parameters: Sequence[Named],  # (name, parameter), in a fixed order; those of the layout
-        names: Sequence[str] = (),  # names of the buffers, in the order in which `buffers` returns them
-        buffers: Callable[[], Sequence[torch.Tensor]] = tuple,  # the buffers' values before the step
+        parameters: Sequence[Named],  # (name, parameter) pairs in the order of the serialized layout.
+        names: Sequence[str] = (),  # Names of the buffers, in the order in which `buffers` returns them.
+        buffers: Callable[[], Sequence[torch.Tensor]] = tuple,  # Returns the buffers' values from before the step.
         look: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
     ) -> None:
         self._buffers = buffers
         self._look = look
-        self._take_in(parameters, names)
+        self._set_tensors(parameters, names)
 
     def renew(self) -> None:
-        """Look whether modules have come or gone (main thread)."""
+        """Refresh the list of tensors to hash if modules were added or removed. Call this from the training thread."""
         found = self._look()
         if found is not None:
-            self._take_in(*found)
+            self._set_tensors(*found)
 
-    def _take_in(self, parameters: Sequence[Named], names: Sequence[str]) -> None:
+    def _set_tensors(self, parameters: Sequence[Named], names: Sequence[str]) -> None:
         self.parameters = [parameter for _, parameter in parameters]
         self._names = [*(name for name, _ in parameters), *names]
         self._known: list[_Known] = [(parameter, 0, memoryview(b"")) for parameter in self.parameters]
 
     def take(self) -> int:
-        """Return the digest of the present values, never 0. Main thread, or while nothing changes them."""
+        """Return a nonzero hash of the parameters and buffers. No other thread may modify them during the call."""
         hasher = xxhash.xxh3_64()
         known = self._known
         for number, (parameter, at, raw) in enumerate(known):
@@ -70,9 +70,10 @@ class WeightsDigest:
         return hasher.intdigest() or 1
 
     def sketch(self) -> int:
-        """Return eight bytes, each from another place of the trained parameters, never 0; after `take`.
+        """Return an 8-byte fingerprint in which each byte hashes a small region of the trainable parameters.
 
-        A bit that flips changes one of them at most; a script that steps its optimizer otherwise changes nearly all.
+        It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one byte, while a
+        different optimizer update changes nearly all of them. The result is never 0. Call this after `take`.
         """
         trained = [raw for parameter, _, raw in self._known if parameter.requires_grad and len(raw)]
         found = bytearray(SPOTS)
@@ -83,22 +84,22 @@ class WeightsDigest:
         return int.from_bytes(found) or 1
 
     def of(self, layout: Layout, memory: memoryview) -> int:
-        """Return the digest of a copied state: what `take` would return where these bits are loaded.
+        """Return the hash of the parameters and buffers in a serialized state, as `take` would after loading it.
 
         Raises:
-            KeyError: the copy lacks one of the tensors.
+            KeyError: If the state lacks one of the tensors.
         """
         return self.reader()(layout, memory)
 
     def reader(self) -> Callable[[Layout, memoryview], int]:
-        """What is `of` now, also once modules have come or gone."""
+        """Return a function that hashes the weights in a serialized state, using the current list of tensors."""
         named = list(zip(self._names, (*self.parameters, *self._buffers()), strict=True))
         return lambda layout, memory: _digest_of(named, layout, memory)
 
 
 def _digest_of(named: Sequence[Named], layout: Layout, memory: memoryview) -> int:
     entries = {entry.path: entry for entry in layout.entries}
-    flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else _nothing()
+    flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else _empty()
     hasher = xxhash.xxh3_64()
     for name, live in named:
         entry = entries[name]
@@ -111,23 +112,24 @@ def _digest_of(named: Sequence[Named], layout: Layout, memory: memoryview) -> in
 def _view(known: list[_Known], number: int, parameter: torch.Tensor) -> memoryview:
     flat = _flat(parameter)
     raw = flat.numpy().data
-    if flat.numel() and flat.data_ptr() == parameter.data_ptr():  # no copy: true for as long as it lies there
+    # The view is valid while the data pointer is unchanged.
+    if flat.numel() and flat.data_ptr() == parameter.data_ptr():
         known[number] = (parameter, parameter.data_ptr(), raw)
     return raw
 
 
 class OptimizerDigest:
-    """Digests the tensors of all tracked optimizers' states; live, and in a copy of the state."""
+    """Computes the digest of all tracked optimizers' state tensors, either live or in a serialized state."""
 
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
         self._prefixes = tuple(f"{n}." for n, o in tracked.others.items() if isinstance(o, torch.optim.Optimizer))
 
     def take(self) -> int:
-        """Return the digest of the present values, never 0. Main thread, or while nothing changes them.
+        """Return a nonzero hash of the optimizers' state tensors. No other thread may modify them during the call.
 
         Raises:
-            StateError: something in the state cannot travel.
+            StateError: If the state cannot be serialized.
         """
         captured = capture(self._tracked)
         hasher = xxhash.xxh3_64()
@@ -137,7 +139,7 @@ class OptimizerDigest:
         return hasher.intdigest() or 1
 
     def of(self, layout: Layout, memory: memoryview) -> int:
-        """Return the digest of a copied state: what `take` would return where these bits are loaded."""
+        """Return the hash of the optimizer tensors in a serialized state, as `take` would after loading it."""
         hasher = xxhash.xxh3_64()
         for entry in layout.entries:
             if entry.path.startswith(self._prefixes):
@@ -146,16 +148,16 @@ class OptimizerDigest:
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:
-    if tensor.dtype in _AS_THEY_ARE and tensor.is_contiguous() and tensor.numel():
-        return tensor.numpy(force=True).data  # a fifth of the time, for each buffer in each step
+    if tensor.dtype in _FAST_PATH_DTYPES and tensor.is_contiguous() and tensor.numel():
+        return tensor.numpy(force=True).data  # This fast path takes a fifth of the time.
     return _flat(tensor).numpy().data
 
 
 def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    """The bytes of a tensor, in the order in which they lie if they lie without gaps."""
+    """Return a tensor's bytes on the CPU, in memory order if the tensor is dense."""
     plain = tensor.detach()
     if plain.numel() == 0:
-        return _nothing()
+        return _empty()
     if plain.is_conj() or plain.is_neg():
         plain = plain.resolve_conj().resolve_neg()
     if plain.device.type != "cpu":
@@ -165,12 +167,12 @@ def _flat(tensor: torch.Tensor) -> torch.Tensor:
     return plain.view(-1).view(torch.uint8)
 
 
-def _nothing() -> torch.Tensor:
+def _empty() -> torch.Tensor:
     return torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
 def _order(tensor: torch.Tensor) -> list[int] | None:
-    """Dimensions by falling stride if the tensor lies without gaps in another order than its shape's, else None."""
+    """Return the dimensions by descending stride if the tensor is dense but not contiguous, and None otherwise."""
     if tensor.is_contiguous():
         return None
     strides = tensor.stride()

@@ -1,10 +1,10 @@
-"""A file in the node's memory (`node_memory`) as a worker has it open: a copy of the state is written there, and read.
+"""A worker's access to a snapshot file in its node's shared memory.
 
-    array = file.reserve(size)              what the file held is lost from here on
-    file.seal(run=…, step=…, …, rest=…)     from here on this copy exists
-    sealed, memory, rest = file.read()      in whichever worker of the node, verified
+    array = file.reserve(size)              invalidates the file's previous snapshot
+    file.seal(run=…, step=…, …, rest=…)     makes the new snapshot valid
+    sealed, memory, rest = file.read()      verifies and returns it, in any worker of the node
 
-A worker that is killed while it writes leaves a file that holds nothing, and the other one as it was.
+A node has two such files. If a worker is killed while it writes one of them, the other remains valid.
 """
 
 from __future__ import annotations
@@ -24,20 +24,23 @@ from reknit.worker.process.memory import HEAD, Sealed, free_memory, seal, sealed
 
 from .snapshot import SnapshotMemory
 
-_PIECE = 4 * 1024 * 1024  # hashed at a time
+_PIECE = 4 * 1024 * 1024  # Bytes that are hashed per call.
 SHARE = 8
-"""At most one part in so many of the memory that is free is taken for a file: a quarter for both."""
+"""A file may use at most 1/SHARE of the free memory, so both files together use at most a quarter."""
 
 
 class MemoryFile(SnapshotMemory):
-    """One of the two files."""
+    """A shared memory file that holds a snapshot of the training state. Each node alternates between two of them."""
 
     def __init__(self, path: str) -> None:
         super().__init__()
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     def lock(self, how: int) -> bool:
-        """`flock` it, for as long as this process lives; False if another worker's lock forbids that."""
+        """Lock the file with ``flock`` until this process exits.
+
+        Return False if another worker holds a conflicting lock.
+        """
         try:
             fcntl.flock(self._fd, how | fcntl.LOCK_NB)
         except OSError:
@@ -45,47 +48,55 @@ class MemoryFile(SnapshotMemory):
         return True
 
     def prepare(self, size: int) -> None:
-        """Touch memory for so many bytes without a change to what is there; a StateError if too little is free."""
+        """Fault in the pages for ``size`` bytes without changing them.
+
+        Raise `StateError` if too little memory is free.
+        """
         self._extend(size)
         array = np.frombuffer(self._mapped(), np.uint8)
-        np.add(array, 0, out=array)  # without the interpreter's lock
+        np.add(array, 0, out=array)  # NumPy releases the GIL for this.
 
     def reserve(self, size: int) -> npt.NDArray[np.uint8]:
-        """Return room for a state of `size` bytes, shape (size,); what the file held is lost.
+        """Invalidate the file's snapshot and return a writable array of shape (size,).
 
-        A StateError if too little memory is free.
+        Raises:
+            StateError: If too little memory is free.
         """
         self.clear()
         self._extend(size)
         return np.frombuffer(self._mapped(), np.uint8)[:size]
 
     def drop(self) -> None:
-        """The copy is in nobody's use; it stays, and so does the memory."""
+        """Do nothing, because a snapshot in shared memory must remain available to the node's other workers."""
 
     def clear(self) -> None:
-        """The file holds nothing."""
+        """Mark the shared memory file as holding no valid snapshot."""
         seal(self._fd, None)
 
     def seal(self, *, run: str, step: int, chain: int, generation: int, size: int, rest: bytes) -> None:
-        """Say what was written: `size` bytes of state; `rest` goes with them."""
+        """Mark the first ``size`` bytes as a complete snapshot, and store the metadata ``rest`` after them."""
         os.pwrite(self._fd, rest, HEAD + size)
         found = _hash(self._mapped(), size, rest)
         sealed = Sealed(run=run, step=step, chain=chain, generation=generation, size=size, rest=len(rest), hash=found)
         seal(self._fd, sealed)
 
     def sealed(self) -> Sealed | None:
-        """What is there, None if that is nothing."""
+        """Return the header of the file's snapshot, or None if the file is empty."""
         return sealed_in(self._fd)
 
     def read(self) -> tuple[Sealed, memoryview, bytes]:
-        """Return what is there, the flat state and what goes with it; a StateError if it is damaged."""
+        """Verify the snapshot in shared memory, and return its header, serialized state and metadata.
+
+        Raises:
+            StateError: If the snapshot is missing or corrupted.
+        """
         sealed = self.sealed()
         if sealed is None:
-            raise StateError("there is no copy of the state in the node's memory")
+            raise StateError("the node's memory contains no snapshot")
         self._extend(sealed.size)
         rest = os.pread(self._fd, sealed.rest, HEAD + sealed.size)
         if _hash(self._mapped(), sealed.size, rest) != sealed.hash:
-            raise StateError(f"the copy of step {sealed.step} in the node's memory is damaged")
+            raise StateError(f"the snapshot of step {sealed.step} in the node's memory is corrupted")
         return sealed, memoryview(self._mapped())[: sealed.size], rest
 
     def _extend(self, size: int) -> None:
@@ -95,7 +106,7 @@ class MemoryFile(SnapshotMemory):
         more = HEAD + wanted - os.fstat(self._fd).st_size
         if more > 0:
             if more > (free := free_memory()) // SHARE:
-                raise StateError(f"it takes {more >> 20} MiB, and {free >> 20} MiB are free")
+                raise StateError(f"the snapshot needs {more >> 20} MiB, but only {free >> 20} MiB are free")
             os.ftruncate(self._fd, HEAD + wanted)
         self._map = mmap.mmap(self._fd, wanted, offset=HEAD)
         self.size = wanted
@@ -106,22 +117,22 @@ class MemoryFile(SnapshotMemory):
 
 
 def opened(paths: Sequence[str]) -> tuple[MemoryFile, ...]:
-    """Open the files; none if the agent has none, or they cannot be reached."""
+    """Open the snapshot files. Return an empty tuple if the agent provides none or they are inaccessible."""
     try:
         return tuple(MemoryFile(path) for path in paths)
     except OSError:
         return ()
 
 
-def newest(files: Sequence[MemoryFile]) -> MemoryFile | None:
-    """The file with the newest copy, None if there is none."""
+def latest(files: Sequence[MemoryFile]) -> MemoryFile | None:
+    """Return the file with the latest snapshot, or None if all files are empty."""
     known = [(sealed.generation, sealed.step, file) for file in files if (sealed := file.sealed()) is not None]
     return max(known, key=lambda one: one[:2])[2] if known else None
 
 
 @contextlib.contextmanager
 def unchanged(files: Sequence[MemoryFile]) -> Iterator[bool]:
-    """While this holds nobody writes to the files; False if somebody does."""
+    """Lock the snapshot files against writes inside the block. Yields False if a worker holds the write lock."""
     held = bool(files) and files[0].lock(fcntl.LOCK_SH)
     try:
         yield held

@@ -1,11 +1,10 @@
-"""Plain values on modules that steer what these compute, and that a script may change in mid run.
+"""Tracks plain attributes of modules that affect their output, and that a script may change during training.
 
-Dropout's `p`, `training`, the momentum of a batch norm, the label smoothing of a loss, a temperature: no `state_dict`
-has them, since a script that is run from its beginning sets them again. A worker that joins later has not been there
-when they were changed, so they belong to the state.
+Examples are the ``p`` of dropout, ``training``, the momentum of batch normalization, and a temperature. They are not in
+``state_dict()``, but a worker that joins later has missed the change, so reknit includes them in the training state.
 
-What changes while micro-batches are computed is left alone: it is forward's own, such as a count of its calls or the
-length of a mask that it keeps, and says nothing on another worker. Settings of torch's own modules are never that.
+Attributes that change during a forward pass, such as a call counter or the length of a cached mask, are excluded
+because they are specific to one worker. The attributes of torch's own modules are never excluded.
 """
 
 from __future__ import annotations
@@ -23,14 +22,16 @@ _EACH_MODULES = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 
 Changed = dict[str, dict[str, tuple[Any, Any]]]
-"""Module -> setting -> what it was when the steps began, and what it is."""
+"""Maps a module's name and an attribute's name to (value before the first step, current value)."""
 
 
 class ModuleSettings:
-    """Knows which settings the script has changed since its steps began.
+    """Detects which module attributes the script has changed since its first step.
 
-    `modules` gives name -> root, and is asked again when the number that `structure` gives has changed; `caches` are
-    names of buffers that forward makes as it needs them.
+    Args:
+        modules: Returns the tracked root modules by name.
+        structure: Returns a number that changes whenever modules are added, removed or replaced.
+        caches: The names of buffers that the forward pass creates on demand.
     """
 
     def __init__(
@@ -46,11 +47,11 @@ class ModuleSettings:
         self._seen: list[Any] = []
 
     def begin(self) -> None:
-        """The script has made everything: its steps begin."""
+        """Record the initial values of the modules' plain attributes, just before the first step."""
         self._built = {(name, key): value for name, _, key, value in self._all()}
 
     def before_micro_batches(self) -> None:
-        """From here on forward may change its own."""
+        """Record the modules' plain attributes before a step's forward passes, to detect which ones they modify."""
         if self._known != self._structure():
             self._known = self._structure()
             self._watched = []
@@ -61,7 +62,7 @@ class ModuleSettings:
         self._seen = self._read()
 
     def after_micro_batches(self) -> None:
-        """What has changed since `before_micro_batches` is forward's own; takes a microsecond a module."""
+        """Exclude from the saved state any module attributes that this step's forward passes have modified."""
         now = self._read()
         if now != self._seen:
             for (name, _, keys, _), was, value in zip(self._watched, self._seen, now, strict=False):
@@ -71,7 +72,7 @@ class ModuleSettings:
         self._seen = now
 
     def changed(self) -> Changed:
-        """What a worker that was not there must be told."""
+        """Return the module attributes, such as a dropout rate, that the script has changed since the first step."""
         found: Changed = {}
         for name, module, key, value in self._all():
             built = self._built.get((name, key))
@@ -80,18 +81,18 @@ class ModuleSettings:
         return found
 
     def take(self, changed: Mapping[str, Mapping[str, Iterable[Any]]]) -> None:
-        """Have the settings that the run has, but where this script began otherwise: that is so on purpose."""
+        """Apply saved changes to module attributes, except where this script sets a different initial value."""
         for name in changed.keys() - dict(self._named()).keys():  # Earlier versions also saved untracked modules.
             settings = ", ".join(changed[name])
-            script_misuse.tell(
+            script_misuse.warn_once(
                 f"settings {name}", f"{name} is not tracked, so its settings are not restored: {settings}"
             )
         for name, module in self._named():
-            theirs = {key: tuple(both) for key, both in changed.get(name, {}).items()}
-            for key in {*theirs, *_settings(module)}:
+            saved = {key: tuple(both) for key, both in changed.get(name, {}).items()}
+            for key in {*saved, *_settings(module)}:
                 built = self._built.get((name, key))
-                began, value = theirs.get(key, (built, built))
-                if began == built and vars(module).get(key) != value and self._is_the_scripts(name, module, key):
+                initial, value = saved.get(key, (built, built))
+                if initial == built and vars(module).get(key) != value and self._is_the_scripts(name, module, key):
                     setattr(module, key, value)
         self._seen = self._read()
 
@@ -108,12 +109,15 @@ class ModuleSettings:
     def _read(self) -> list[Any]:
         try:
             return [read(held) for _, held, _, read in self._watched]
-        except KeyError:  # the script has deleted one
+        except KeyError:  # The script has deleted an attribute.
             self._known = -1
             return []
 
     def _is_the_scripts(self, name: str, module: torch.nn.Module, key: str) -> bool:
-        """True if the value says the same on another worker; one beside a tensor that forward keeps may describe it."""
+        """Return whether a module attribute can be copied to other workers.
+
+        Attributes that the forward pass modifies, or that may describe a cached tensor, are specific to one worker.
+        """
         if key == "training" or _is_torchs(module):
             return True
         kept = any(isinstance(value, torch.Tensor) for value in vars(module).values()) or any(

@@ -1,4 +1,4 @@
-"""What an optimizer needs besides tensors: its groups, the order of its parameters, and the types of its moments."""
+"""Restores the parts of an optimizer's state that ``load_state_dict`` does not: groups, parameter order and dtypes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ from .tracked import Tracked
 
 
 def regroup(tracked: Tracked, name: str, optimizer: torch.optim.Optimizer, groups: list[list[str]]) -> None:
-    """Give the optimizer the groups that it has in the run by now."""
+    """Change the optimizer's parameter groups to ``groups``, which lists the parameters' names."""
     if tracked.groups()[name] == groups:
         return
     parameters = {place.name: place.tensor for place in tracked.places() if place.kind == "parameter"}
     missing = next((parameter for group in groups for parameter in group if parameter not in parameters), None)
     if missing is not None:
-        raise StateError(f"{name} updates {missing or 'a tensor that is in no module any more'} in the run, not here")
+        raise StateError(
+            f"in the saved state, {name} updates {missing or 'a tensor that is no longer in any module'}, which this "
+            "worker does not have"
+        )
     del optimizer.param_groups[len(groups) :]
     for group in optimizer.param_groups:
         group["params"] = []
@@ -35,7 +38,7 @@ def regroup(tracked: Tracked, name: str, optimizer: torch.optim.Optimizer, group
 
 @contextlib.contextmanager
 def added_already(objects: Iterable[object]) -> Iterator[None]:
-    """A script does once more what led to this state: optimizers among the objects pass over groups that they have."""
+    """Make ``add_param_group`` skip groups that an optimizer already has, while code that added them runs again."""
     optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
     for optimizer in optimizers:
         vars(optimizer)["add_param_group"] = functools.partial(_add_unless_there, optimizer)
@@ -49,43 +52,43 @@ def added_already(objects: Iterable[object]) -> Iterator[None]:
 def _add_unless_there(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
     given = group["params"]
     group["params"] = given = [given] if isinstance(given, torch.Tensor) else list(given)
-    tensors = [one[1] if isinstance(one, tuple) else one for one in given]  # some come with their names
+    tensors = [one[1] if isinstance(one, tuple) else one for one in given]  # An entry can be a (name, tensor) pair.
     there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
     if not tensors or not there.issuperset(map(id, tensors)):
         type(optimizer).add_param_group(optimizer, group)
 
 
 def alike(one: list[list[str]], other: list[list[str]]) -> bool:
-    """True if two optimizers were made with the same groups; one made of a `set` has another order in each process."""
+    """Return whether two optimizers have the same parameter groups, ignoring the order within each group."""
     return [sorted(group) for group in one] == [sorted(group) for group in other]
 
 
 def check_order(name: str, saved: list[list[str]], here: list[list[str]]) -> None:
-    """An optimizer's state is known by its parameters' order only: it must be the same one."""
+    """Raise `StateError` if an optimizer's parameters are in a different order than in the saved state."""
     then, now = ([parameter for group in groups for parameter in group] for groups in (saved, here))
     if then != now and len(then) == len(now):
         first = next((a, b) for a, b in zip(then, now, strict=True) if a != b)
         raise StateError(
-            f"{name} updates its parameters in another order here: {first[1] or 'a tensor'} where the state has "
-            f"{first[0] or 'a tensor'}",
-            hint="make the optimizer's groups as the run did that the state is of",
+            f"the parameters of {name} are in a different order than in the saved state: found "
+            f"{first[1] or 'a tensor'}, expected {first[0] or 'a tensor'}",
+            hint="create the optimizer's parameter groups in the same order as the run that saved the state",
         )
 
 
 def load_object(name: str, other: Any, value: Any) -> None:
-    """Give an object its state back. Raises StateError: it does not take it."""
+    """Call an object's ``load_state_dict``, and raise `StateError` if that fails."""
     try:
         other.load_state_dict(value)
-    except Exception as error:  # the user's own method: whatever it raises, the state did not fit
-        raise StateError(f"{name} did not take its state ({type(error).__name__}: {error})") from error
+    except Exception as error:  # This is user code, which can raise any exception.
+        raise StateError(f"failed to load the state of {name} ({type(error).__name__}: {error})") from error
     if isinstance(other, torch.optim.Optimizer):
         _restore_optimizer_tensors(other, value)
 
 
 def _restore_optimizer_tensors(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
-    # Optimizer.load_state_dict casts floating state to the parameter's dtype: fp32 moments of a bf16 parameter would
-    # lose their low bits, so those tensors are put back as they were. And they are saved contiguous, but a fused
-    # optimizer pairs them with a channels_last parameter by their place in memory.
+    # Optimizer.load_state_dict casts floating-point state to the parameter's dtype, which would round the fp32 moments
+    # of a bf16 parameter, so the original tensors are restored. They also need the parameter's memory format, because a
+    # fused optimizer pairs elements by their position in memory.
     numbers = [number for group in saved["param_groups"] for number in group["params"]]
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     for number, parameter in zip(numbers, parameters, strict=True):

@@ -1,8 +1,8 @@
-"""Looks, while a run goes on, whether the tracked state can still travel: to who joins, and into checkpoints.
+"""Checks during training that the tracked state can still be serialized for checkpoints and joining workers.
 
-At the start everything is looked at anyway. Later a `state_dict` may hold what it did not hold before: an optimizer's
-states are made at its first step, a history begins with the second epoch. Who trains is not hurt by that, so nobody who
-trains is ended by it; but it is said once, by name, when it is there, and not when the first worker is to be replaced.
+A ``state_dict`` can gain new values after the initial check. For example, an optimizer creates its state in its first
+step. A value that cannot be serialized does not affect the running workers, so this is reported once as a warning,
+instead of being discovered when the first worker has to be replaced.
 """
 
 from __future__ import annotations
@@ -22,64 +22,67 @@ from reknit.worker.process.object_walker import walk
 from .tracked import Stateful, Tracked
 
 SHARE = 0.002
-"""Part of the time that looking may take, for all objects: a small one is looked at often, a large one seldom."""
+"""Fraction of the training time that may be spent on checking that the tracked state is serializable."""
 
 
-_SO = "so from here on no checkpoint is written, and no worker can join or be replaced"
+_CONSEQUENCE = "so no checkpoint can be written, and no worker can join or be replaced"
 
 
-class Inspection:
-    """See the module; main thread.
+class SerializabilityCheck:
+    """Periodically checks that the tracked objects are serializable. Use it from the training thread only.
 
     Args:
-        say: told once of each object that cannot travel, and why.
+        warn: Called with a warning, once for each object that cannot be serialized.
     """
 
     def __init__(
-        self, tracked: Tracked, say: Callable[[str], None], *, clock: Callable[[], float] = time.perf_counter
+        self, tracked: Tracked, warn: Callable[[str], None], *, clock: Callable[[], float] = time.perf_counter
     ) -> None:
-        self.found: dict[str, str] = {}  # name of an object -> why it cannot travel
+        self.found: dict[str, str] = {}  # Maps an object's name to the reason why it cannot be serialized.
         self._tracked = tracked
-        self._say = say
+        self._warn = warn
         self._clock = clock
         self._sizes: list[int] = []
         self._steps = self._first = 0
-        self._heard: dict[int, torch.optim.Optimizer] = {}
+        self._seen_optimizers: dict[int, torch.optim.Optimizer] = {}
         self._hook: RemovableHandle | None = None
         self._due: dict[str, float] = {}
         self._forms: dict[str, tuple[int, ...]] = {}
 
     def listen(self) -> None:
-        """Notice optimizers that step tracked parameters and are tracked by nobody."""
+        """Start detecting untracked optimizers that update tracked parameters."""
         self._hook = register_optimizer_step_post_hook(self._stepped)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Remove the global optimizer step hook that detects untracked optimizers."""
         if self._hook is not None:
             self._hook.remove()
 
     def _stepped(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if id(optimizer) in self._heard:
+        if id(optimizer) in self._seen_optimizers:
             return
-        if not self._heard:
+        if not self._seen_optimizers:
             self._first = self._steps
-        self._heard[id(optimizer)] = optimizer
+        self._seen_optimizers[id(optimizer)] = optimizer
         here = {id(parameter): name for name, parameter in self._tracked.parameters()}
         names = [here.get(id(p), "") for group in optimizer.param_groups for p in group["params"]]
         name = next(filter(None, names), "")
         late = self._steps > self._first
         if not name or not (late or any(optimizer.state.values())) or belongs(optimizer, self._tracked.others.values()):
             return
-        self._tracked.obstacle = (
-            f"the {type(optimizer).__name__} that updates {name} {'since this step ' if late else ''}is not tracked"
-        )
-        self._say(
-            f"{self._tracked.obstacle}, {_SO}. Make it before ring.steps and give it to ring.track; "
-            "what is frozen may be in it, or come later by add_param_group"
+        updates = "has started to update" if late else "updates"
+        self._tracked.obstacle = f"the {type(optimizer).__name__} that {updates} {name} is not tracked"
+        self._warn(
+            f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps and pass it to "
+            "ring.track. It may contain frozen parameters, or you can add them later with add_param_group"
         )
 
     def look(self) -> None:
-        """Between two steps; an optimizer that updates what nobody tracks is a `StateError`: all would differ."""
+        """Between two steps, check that the tracked objects are still serializable, within a time budget.
+
+        Raises:
+            StateError: If an optimizer updates an untracked tensor, which would differ between workers.
+        """
         self._steps += 1
         now = self._clock()
         optimizers = [o for o in self._tracked.others.values() if isinstance(o, torch.optim.Optimizer)]
@@ -92,14 +95,14 @@ class Inspection:
             if form == self._forms.get(name) and now < self._due.get(name, 0.0):
                 continue
             self._forms[name] = form
-            began = self._clock()
-            why = why_not(name, other)
+            started = self._clock()
+            problem = serialization_problem(name, other)
             ended = self._clock()
-            self._due[name] = ended + (ended - began) * len(self._tracked.others) / SHARE
-            if why and name not in self.found:
-                self._say(f"{why}, {_SO}")
-            if why:
-                self.found[name] = why
+            self._due[name] = ended + (ended - started) * len(self._tracked.others) / SHARE
+            if problem and name not in self.found:
+                self._warn(f"{problem}, {_CONSEQUENCE}")
+            if problem:
+                self.found[name] = problem
             else:
                 self.found.pop(name, None)
 
@@ -113,14 +116,14 @@ def belongs(one: object, others: Iterable[object]) -> bool:
 
 
 def _form(other: Stateful) -> tuple[int, ...]:
-    """What is quickly seen of an optimizer: it has made states for more parameters, or has more groups."""
+    """Return the number of an optimizer's state entries and groups, as a cheap way to detect that it has grown."""
     if not isinstance(other, torch.optim.Optimizer):
         return ()
     return len(other.state), len(other.param_groups)
 
 
-def why_not(name: str, other: Stateful) -> str:
-    """Why an object's state cannot travel; empty if it can."""
+def serialization_problem(name: str, other: Stateful) -> str:
+    """Return the reason why an object's state cannot be serialized, or an empty string if it can."""
 
     def take(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
@@ -130,6 +133,6 @@ def why_not(name: str, other: Stateful) -> str:
         Encoder(take).encode(other.state_dict(), name)
     except StateError as error:
         return str(error)
-    except Exception as error:  # noqa: BLE001 - the user's own method, and it is we who call it
-        return f"{name}.state_dict() fails ({type(error).__name__}: {error})"
+    except Exception as error:  # noqa: BLE001 - reknit made this call, so it must not fail the script
+        return f"{name}.state_dict() failed ({type(error).__name__}: {error})"
     return ""

@@ -1,8 +1,8 @@
-"""Tracked objects to flat bytes and back, bit for bit, without pickle.
+"""Serializes tracked objects to a flat byte buffer and restores them bitwise, without pickle.
 
-captured = capture(tracked)                     # main thread, between two steps
-write(captured, memory)                         # any thread, while no tensor changes
-load(tracked, captured.layout, memory)          # on another worker, or after a restart
+captured = capture(tracked)                     # On the training thread, between two steps.
+write(captured, memory)                         # On any thread, while the tensors do not change.
+load(tracked, captured.layout, memory)          # On a different worker, or after a restart.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from .tracked import OURS, Place, Tracked, signature_line
 
 Memory = memoryview | bytearray | bytes
 
-_COPY_TOGETHER = 64 * 1024 * 1024  # bytes for each call without the GIL: a few ms, then other threads of Python go on
+_COPY_TOGETHER = 64 * 1024 * 1024  # Bytes copied per call without the GIL, which takes a few milliseconds.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Capture:
-    """A layout and the live tensors behind its entries."""
+    """The layout of a serialized state, and the live tensors that belong to its entries."""
 
-    layout: Layout  # where each tensor will lie
-    tensors: tuple[torch.Tensor, ...]  # one an entry; they are the live ones, not copies
-    # one an entry: True if only an optimizer step changes it (parameters, optimizer state), so that it may be copied
-    # while forward and backward run; False for buffers and for objects of the user's own.
+    layout: Layout  # The offset of each tensor in the buffer.
+    tensors: tuple[torch.Tensor, ...]  # One live tensor, not a copy, for each entry.
+    # For each entry, whether only the optimizer step modifies it, as for parameters and optimizer state. Such a tensor
+    # can be copied during the forward and backward passes; buffers and user objects cannot.
     steady: tuple[bool, ...]
 
 
 def capture(tracked: Tracked) -> Capture:
-    """Walk the tracked objects and lay out their state; a `StateError` names what cannot travel, or is not tracked."""
+    """Compute the layout of the tracked state. Raise `StateError` if a value is untracked or cannot be serialized."""
     tracked.check()
     if tracked.obstacle:
         raise StateError(tracked.obstacle)
@@ -82,9 +82,9 @@ def capture(tracked: Tracked) -> Capture:
 
 
 def write(captured: Capture, memory: Memory) -> None:
-    """Copy captured tensors to their places in `memory` (of `captured.layout.total` bytes), and zeros between them."""
+    """Copy the captured tensors into ``memory``, which needs ``captured.layout.total`` bytes, and zero the padding."""
     flat = _flat(memory, captured.layout.total)
-    if flat is None:  # no tensors, or nothing but empty ones
+    if flat is None:  # All tensors are empty, or there are none.
         return
     targets: list[torch.Tensor] = []
     sources: list[torch.Tensor] = []
@@ -106,15 +106,15 @@ def write(captured: Capture, memory: Memory) -> None:
 
 
 def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
-    """Put a state into the tracked objects: the same bits as in the objects it was taken from.
+    """Load a serialized state into the tracked objects, so that they are bitwise identical to the saved ones.
 
-    Parameters are copied in place (`.grad` is not touched), buffers too where shape and dtype fit, else they are
-    replaced in their module. Other objects get fresh tensors through `load_state_dict`. Names, shapes and dtypes of all
-    module tensors are checked before the first one is changed.
+    Parameters are copied in place, and ``.grad`` is unchanged. Buffers are copied in place if their shape and dtype
+    match, and replaced otherwise. Other objects receive new tensors through ``load_state_dict``. The names, shapes and
+    dtypes of all module tensors are checked before any of them is modified.
 
     Raises:
-        StateError: the state does not fit the objects; names the first difference.
-        WireError: the layout's skeleton is damaged.
+        StateError: If the state does not match the objects. The message names the first difference.
+        WireError: If the layout's metadata is corrupted.
     """
     layout.check()
     flat = _flat(memory, layout.total)
@@ -124,7 +124,7 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
         marks = {name: int(more[0]) for name, _, _, *more in skeleton["places"] if more}
         objects = dict(skeleton["objects"])
     except (KeyError, TypeError, ValueError) as error:
-        raise WireError(f"bad state skeleton ({error})") from error
+        raise WireError(f"invalid state metadata ({error})") from error
 
     def fresh(number: int) -> torch.Tensor:
         return _read(flat, layout.entries[number])
@@ -132,9 +132,11 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
     here = set(tracked.objects)
     held = set(objects) - (OURS - here)
     if not here - tracked.optional <= held <= here:
-        raise StateError(f"the state holds {sorted(held)}, tracked here are {sorted(here)}")
+        raise StateError(f"the saved state contains {sorted(held)}, but the script tracks {sorted(here)}")
     for name in sorted(here - held - OURS):
-        script_misuse.tell(f"absent {name}", f"the checkpoint does not contain {name}, which keeps its initial values")
+        script_misuse.warn_once(
+            f"absent {name}", f"the checkpoint does not contain {name}, which keeps its initial values"
+        )
     values = {name: decode(objects[name], fresh) for name in tracked.objects if name in held}
     places = {place.name: place for place in tracked.places()}
     _check_places(places, saved, layout)
@@ -148,7 +150,7 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
             module.get_submodule(path).set_extra_state(value)
     for name, other in tracked.others.items():
         if name not in values:
-            continue  # it was not tracked when this was written
+            continue  # The object was not tracked when the state was saved.
         if (
             isinstance(other, torch.optim.Optimizer)
             and name in groups
@@ -162,7 +164,7 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
 
 
 def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
-    """Return a 64-bit xxh3 over all module tensors and all tensors of optimizers, in order; equal on equal workers."""
+    """Return a 64-bit xxh3 hash of all module and optimizer tensors. Identical replicas have the same hash."""
     hasher = xxhash.xxh3_64()
 
     def take(tensor: torch.Tensor, path: str) -> int:
@@ -176,12 +178,12 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
     for name, other in tracked.others.items():
         if optimizers and isinstance(other, torch.optim.Optimizer):
             Encoder(take).encode(other.state_dict(), name)
-            hasher.update(repr(tracked.groups()[name]).encode())  # its state is known by the order of parameters only
+            hasher.update(repr(tracked.groups()[name]).encode())  # Optimizer state is indexed by parameter order.
     return hasher.intdigest()
 
 
 class _Walk:
-    """Collects the tensors of one capture; each tensor object gets one number, however often it is met."""
+    """Collects the tensors of the state being serialized, and assigns one index to each distinct tensor."""
 
     def __init__(self) -> None:
         self.encoder = Encoder(self.take)
@@ -224,9 +226,9 @@ def _lay_out(tensors: Sequence[torch.Tensor], paths: Sequence[str]) -> tuple[tup
 def _flat(memory: Memory, size: int) -> torch.Tensor | None:
     view = memoryview(memory).cast("B")
     if len(view) < size:
-        raise StateError(f"the memory holds {len(view)} bytes, the state has {size}")
+        raise StateError(f"the buffer has {len(view)} bytes, but the state needs {size}")
     if size == 0:
-        return None  # torch.frombuffer refuses an empty buffer
+        return None  # torch.frombuffer rejects an empty buffer.
     if view.readonly:
         view = memoryview(bytearray(view[:size]))
     return torch.frombuffer(view, dtype=torch.uint8, count=size)
@@ -257,21 +259,26 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
 def _check_places(places: dict[str, Place], saved: dict[str, tuple[str, int | None]], layout: Layout) -> None:
     for name in places:
         if name not in saved:
-            raise StateError(f"the state has no {name}", hint="is it the state of another model?")
+            raise StateError(
+                f"the saved state does not contain {name}", hint="check that the state belongs to this model"
+            )
     for name, (kind, number) in saved.items():
         place = places.get(name)
         if place is None and kind == "parameter":
-            raise StateError(f"the state has {name}, which no tracked module has", hint="is it another model's?")
+            raise StateError(
+                f"the saved state contains {name}, but no tracked module has this parameter",
+                hint="check that the state belongs to this model",
+            )
         if place is None or "parameter" not in (kind, place.kind) or (number is None and place.tensor is None):
             continue
         if number is None or place.tensor is None:
-            raise StateError(f"{name} is None {'here' if place.tensor is None else 'in the state'} only")
+            raise StateError(f"{name} is None only {'in the model' if place.tensor is None else 'in the saved state'}")
         check_tensor(place.tensor, name)
         entry = layout.entries[number]
         if (dtype_name(place.tensor.dtype), tuple(place.tensor.shape)) != (entry.dtype, entry.shape):
             raise StateError(
-                f"{name} is {dtype_name(place.tensor.dtype)} {tuple(place.tensor.shape)} here "
-                f"and {entry.dtype} {entry.shape} in the state"
+                f"{name} is {dtype_name(place.tensor.dtype)} {tuple(place.tensor.shape)} in the model, but "
+                f"{entry.dtype} {entry.shape} in the saved state"
             )
 
 
@@ -281,8 +288,9 @@ def _load_places(
     saved: dict[str, tuple[str, int | None]],
     fresh: Callable[[int], torch.Tensor],
 ) -> None:
-    filled: dict[int, torch.Tensor] = {}  # number in the state -> the tensor here that has its bits now
-    taken: dict[int, int] = {}  # id of a tensor here -> the number whose bits it got
+    # Maps an index in the saved state to the local tensor that it was loaded into.
+    filled: dict[int, torch.Tensor] = {}
+    taken: dict[int, int] = {}  # Maps the id of a local tensor to the index that was loaded into it.
     for name, (kind, number) in saved.items():
         place = places.get(name)
         if place is None:
@@ -294,7 +302,7 @@ def _load_places(
             if number is None or here is None:
                 continue
             if taken.setdefault(id(here), number) != number:
-                raise StateError(f"{name} is tied to another parameter here, but not in the state")
+                raise StateError(f"{name} is tied to a different parameter in the model, but not in the saved state")
             here.copy_(fresh(number))
             filled[number] = here
         elif number is None:
@@ -325,18 +333,21 @@ def _buffer(
 
 
 def _register_buffer(tracked: Tracked, name: str, value: torch.Tensor | None, *, persistent: bool) -> None:
-    # forward registered it at the donor; here it has not run yet
+    # The forward pass registered this buffer on the source worker, and has not run on this worker yet.
     root, *path, attribute = name.split(".")
     try:
         tracked.modules[root].get_submodule(".".join(path)).register_buffer(attribute, value, persistent=persistent)
     except (KeyError, AttributeError) as error:
-        raise StateError(f"the state has the buffer {name}, which no tracked module can take: {error}") from error
+        raise StateError(
+            f"the saved state contains the buffer {name}, which cannot be added to any tracked module: {error}"
+        ) from error
 
 
 def _mark(tracked: Tracked, place: Place) -> int:
-    """What a state says of a place besides the tensor.
+    """Return the bit flags that are saved with a parameter or buffer.
 
-    A parameter: 1 if it requires a gradient now, 2 if it did when the steps began. A buffer: 1 if it is a cache.
+    For a parameter, bit 0 is its current ``requires_grad``, and bit 1 is the value before the first step. For a buffer,
+    bit 0 indicates a cache.
     """
     if place.kind != "parameter":
         return int(place.name in tracked.caches)
@@ -345,7 +356,7 @@ def _mark(tracked: Tracked, place: Place) -> int:
 
 
 def _take_marks(tracked: Tracked, marks: dict[str, int]) -> None:
-    """Freeze and unfreeze as the run has, unless this script began otherwise: then it has been changed on purpose."""
+    """Restore each parameter's saved ``requires_grad``, unless this script sets a different initial value."""
     for place in tracked.places():
         mark = marks.get(place.name, -1)
         if mark < 0 or place.tensor is None:
@@ -388,10 +399,12 @@ def _scalars(value: Any, path: str) -> Iterator[tuple[str, bool | int | float | 
 
 
 def weights_are_finite(layout: Layout, memory: memoryview, parameters: Collection[str]) -> bool:
-    """Return False if a parameter holds NaN or Inf, or a buffer NaN (a mask of `-inf` is no fault).
+    """Return False if a serialized parameter contains NaN or Inf, or a buffer contains NaN.
+
+    Buffers may contain Inf, because attention masks often do.
 
     Args:
-        parameters: names of the trained modules' parameters; other module tensors are buffers.
+        parameters: The names of the parameters. All other module tensors are treated as buffers.
     """
     modules = {line.rpartition(" (")[0].rpartition(" ")[0] for line in layout.signature}
     flat = torch.frombuffer(memory, dtype=torch.uint8) if layout.total else torch.empty(0, dtype=torch.uint8)
@@ -400,7 +413,7 @@ def weights_are_finite(layout: Layout, memory: memoryview, parameters: Collectio
         if entry.path not in modules or not (dtype.is_floating_point or dtype.is_complex) or dtype.itemsize < 2:
             continue
         tensor = flat[entry.offset : entry.offset + entry.size].view(dtype.to_real())
-        # a sum shows what is in it, and takes a tenth of the time; but it may be too large where nothing else is
+        # Checking the sum is ten times faster, but it can overflow, so a non-finite sum is confirmed elementwise.
         total = tensor.sum()
         if entry.path in parameters:
             if not torch.isfinite(total) and not torch.isfinite(tensor).all():

@@ -1,14 +1,16 @@
-"""A copy of the tracked state at one step, taken while the next forward and backward run.
+"""Copies the tracked state between two steps, in parallel with the next forward and backward passes.
 
-    future = snapshotter.begin(step, chain=…, generation=…)    # main thread, right after a step was applied
-    …forward, backward…
-    snapshotter.wait()                                         # main thread, before parameters may change
-    snapshot = future.result()                                 # any thread
+    future = snapshotter.begin(step, chain=…, generation=…)    # On the training thread, after a step.
+    ...                                                        # Forward and backward.
+    snapshotter.wait()                                         # Before the optimizer step.
+    snapshot = future.result()                                 # On any thread.
 
-What only an optimizer step changes is copied on a thread; the rest (buffers, the user's own objects) at once in
-`begin`, because forward changes it. The memory is touched once, ahead of time (`prepare`), and used again: a first copy
-into new pages was measured to take six to forty times as long as any later one. A copy for a learner is of a part of
-the state only, in memory that is touched when the learner announces itself (`ready`) and given back after it.
+Parameters and optimizer state are copied on a background thread. Buffers and user objects are copied immediately in
+`begin`, because the forward pass modifies them.
+
+Snapshot memory is faulted in ahead of time (`prepare`) and reused, because a copy into new pages took 6 to 40 times as
+long in our measurements. A snapshot for a joining worker uses separate memory, which is allocated when that worker
+connects (`ready`) and freed afterwards.
 """
 
 from __future__ import annotations
@@ -37,43 +39,44 @@ from reknit.worker.process.memory import free_memory
 from .serialization import Capture, capture, write
 from .tracked import Tracked
 
-_RESERVE = 64 * 1024 * 1024  # left free for everybody else when memory is counted
+_RESERVE = 64 * 1024 * 1024  # Bytes of memory that must remain free after an allocation.
 _PAGE = mmap.PAGESIZE
 _log = log.get("checkpoint")
 
 
 class SnapshotMemory:
-    """Memory of one snapshot: anonymous, never in children that the script forks, every page touched.
+    """The memory for one snapshot: an anonymous, pre-faulted mapping that forked children do not inherit.
 
-    It is no file under /dev/shm, whose size limit kills a process without a message (containers: 64 MB). When
-    the machine has too little free memory, an unlinked file in `spill` stands in; that is said once, as a warning.
+    It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers) kills the process
+    without a message. If too little memory is free, it logs a warning and uses an unlinked file in the directory
+    ``spill``.
     """
 
     def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:
-        self.size = 0  # bytes that are mapped and touched now
-        self.spilled = False  # True if the memory is a file
+        self.size = 0  # Number of bytes that are currently mapped.
+        self.spilled = False  # Whether the memory is backed by a file.
         self._spill = spill or Path(tempfile.gettempdir())
         self._free = free or free_memory
         self._map: mmap.mmap | None = None
 
     def reserve(self, size: int) -> npt.NDArray[np.uint8]:
-        """Return `size` bytes of it, shape (size,); it grows when needed, and what it held is then lost.
+        """Return a byte array of length ``size`` for a snapshot. If the buffer has to grow, its content is lost.
 
         Raises:
-            StateError: neither memory nor the spill directory has room.
+            StateError: If neither the memory nor the spill directory has enough free space.
         """
         if self._map is None or self.size < size:
-            self._map = None  # given back before the larger one is taken
+            self._map = None  # Free the old mapping before allocating the larger one.
             self.size = 0
             wanted = max(_PAGE, -(-size // _PAGE) * _PAGE)
             self._map = self._allocate(wanted)
-            # torch fills without the GIL; mmap.madvise(MADV_POPULATE_WRITE) would hold it all the time
+            # torch releases the GIL while it fills the pages, but mmap.madvise(MADV_POPULATE_WRITE) would hold it.
             torch.frombuffer(self._map, dtype=torch.uint8).zero_()
             self.size = wanted
         return np.frombuffer(self._map, np.uint8)[:size]
 
     def drop(self) -> None:
-        """Give the memory back; views of it that are still in use keep it alive until they are gone."""
+        """Release the snapshot buffer. It is unmapped when the last view of it is deleted."""
         self._map = None
         self.size = 0
 
@@ -84,23 +87,23 @@ class SnapshotMemory:
             try:
                 return anonymous(size)
             except OSError:
-                free = 0  # an address space limit: RLIMIT_AS
+                free = 0  # The address space is limited by RLIMIT_AS.
         try:
             return self._allocate_file(size, free)
         except OSError as error:
             raise StateError(
-                f"a snapshot needs {_mb(size)} MB: {_mb(free)} MB of memory are free, "
-                f"and {self._spill} has no room either ({error.strerror})",
+                f"a snapshot needs {_mb(size)} MB, but only {_mb(free)} MB of memory are free, and {self._spill} "
+                f"has no space either ({error.strerror})",
                 hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
             ) from error
 
     def _allocate_file(self, size: int, free: int) -> mmap.mmap:
         with tempfile.TemporaryFile(dir=self._spill, prefix="reknit-snapshot-") as file:
-            os.posix_fallocate(file.fileno(), 0, size)  # a hole would be a SIGBUS when the disk is full
+            os.posix_fallocate(file.fileno(), 0, size)  # Writing to a sparse file on a full disk would raise SIGBUS.
             mapped = mmap.mmap(file.fileno(), size)
         self.spilled = True
         _log.warning(
-            "snapshot goes to a file: too little free memory",
+            "too little free memory; the snapshot is stored in a file",
             needed_mb=_mb(size),
             free_mb=_mb(free),
             directory=str(self._spill),
@@ -110,24 +113,24 @@ class SnapshotMemory:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Snapshot:
-    """The state after `step` committed steps; its memory is used again once nobody refers to any part of it."""
+    """The serialized state after ``step`` committed steps. Its memory is reused when no view of it remains."""
 
-    step: int  # steps committed in this state, so the next step to run
-    chain: int  # result chain after the last of them
-    generation: int  # of the world in which it was taken
-    layout: Layout  # where the tensors lie in the flat state
-    memory: memoryview  # the flat state
+    step: int  # Number of committed steps, which is also the index of the next step.
+    chain: int  # Rolling hash of the results of those steps.
+    generation: int  # The generation in which the snapshot was taken.
+    layout: Layout  # The offset of each tensor in `memory`.
+    memory: memoryview  # The serialized state.
     script: bytes = b""  # The serialized position in a stream.
-    seconds: float = 0.0  # that it took from the training: processor time of the copy, and what else is added
+    seconds: float = 0.0  # Seconds that the snapshot cost the training, including the CPU time of the copy.
 
 
 class Snapshotter:
-    """Takes snapshots of the tracked objects; `prepare`, `begin` and `wait` belong to the main thread.
+    """Takes snapshots of the tracked objects. Call `prepare`, `begin` and `wait` from the training thread.
 
     Args:
-        spill: directory for the stand-in file when memory is short; the system's temp directory by default.
-        warm: how many memories are kept after use; a snapshot that finds none takes a new one, slowly.
-        memory: gives a new one; by default anonymous memory.
+        spill: The directory to use if memory is short. Defaults to the system's temporary directory.
+        warm: The number of buffers to keep for reuse. Allocating a new buffer is slow.
+        memory: Creates a new buffer. Defaults to anonymous memory.
     """
 
     def __init__(
@@ -145,17 +148,17 @@ class Snapshotter:
         self._idle: list[SnapshotMemory] = []
         self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
         self._size = 0
-        self._lock = threading.RLock()  # `_keep` may be called by a garbage collection inside `_take`
+        self._lock = threading.RLock()  # Reentrant, because a garbage collection inside `_take` can call `_keep`.
         self._preparing: threading.Thread | None = None
         self._running: list[threading.Thread] = []
 
     def measure(self) -> int:
-        """Return how many bytes the state has; call it when it has its final size (after a step)."""
+        """Return the size of the state in bytes. Call this after the first step, when optimizer state exists."""
         self._size = capture(self._tracked).layout.total
         return self._size
 
     def prepare(self) -> None:
-        """Get memory for one snapshot ready on a thread; call it when the state has its final size (after a step)."""
+        """Allocate memory for one snapshot in the background. Call this after the first step."""
         self.measure()
         if self._preparing is not None:
             self._preparing.join()
@@ -163,32 +166,33 @@ class Snapshotter:
         self._preparing.start()
 
     def ready(self) -> object:
-        """Touch memory for a copy for learners, on any thread; it is there as long as the return value is."""
+        """Allocate memory for a joining worker's snapshot, which stays reserved while the result is referenced."""
         memory = SnapshotMemory(self._spill)
         try:
             memory.reserve(self._size)
         except StateError as error:
-            _log.warning("no memory for a learner's copy", reason=str(error))
+            _log.warning("failed to allocate memory for a joining worker's snapshot", reason=str(error))
             return None
         with self._lock:
             self._ready.add(memory)
         return memory
 
-    def begin(self, step: int, *, chain: int, generation: int, for_learners: bool = False) -> Future[Snapshot]:
-        """Start to copy the state as it is now.
+    def begin(self, step: int, *, chain: int, generation: int, for_joining_workers: bool = False) -> Future[Snapshot]:
+        """Start copying the training state to a snapshot buffer in the background.
 
         Args:
-            for_learners: its memory is the one that was made `ready`, and is not kept for the next copy.
+            for_joining_workers: Whether the snapshot is for joining workers. It then uses the memory from `ready`, and
+                frees it afterward.
 
         Returns:
-            A future of the snapshot; it fails with a `StateError` when there is no room.
+            A future for the snapshot. It raises `StateError` if there is not enough memory.
         """
         captured = _settle(capture(self._tracked))
         future: Future[Snapshot] = Future()
         thread = threading.Thread(
             target=self._copy,
             args=(captured, future),
-            kwargs={"step": step, "chain": chain, "generation": generation, "for_learners": for_learners},
+            kwargs={"step": step, "chain": chain, "generation": generation, "for_joining_workers": for_joining_workers},
             name=f"snapshot-{step}",
             daemon=True,
         )
@@ -197,7 +201,7 @@ class Snapshotter:
         return future
 
     def wait(self) -> None:
-        """Return when no copy runs any more: parameters may change then. How it went, the futures tell."""
+        """Wait until all background snapshot copies have finished, after which parameters may be modified."""
         while self._running:
             self._running.pop().join()
 
@@ -209,22 +213,22 @@ class Snapshotter:
         step: int,
         chain: int,
         generation: int,
-        for_learners: bool,
+        for_joining_workers: bool,
     ) -> None:
-        began = time.thread_time()
+        started = time.thread_time()
         try:
             self._size = total = captured.layout.total
-            if not for_learners and self._preparing is not None:
+            if not for_joining_workers and self._preparing is not None:
                 self._preparing.join()
-            memory = self._take_ready(total) if for_learners else self._take()
+            memory = self._take_ready(total) if for_joining_workers else self._take()
             array = memory.reserve(total)
             write(captured, array.data)
-        except BaseException as error:  # noqa: BLE001 - the future carries it to whoever waits
+        except BaseException as error:  # noqa: BLE001 - the future raises it in the waiting thread
             future.set_exception(error)
             return
-        # every view of the array keeps it alive: a copy that somebody still sends is not written over
-        weakref.finalize(array, SnapshotMemory.drop if for_learners else self._keep, memory).atexit = False
-        snapshot = Snapshot(step, chain, generation, captured.layout, array.data, seconds=time.thread_time() - began)
+        # Each view keeps the array alive, so a snapshot that is still being sent is never overwritten.
+        weakref.finalize(array, SnapshotMemory.drop if for_joining_workers else self._keep, memory).atexit = False
+        snapshot = Snapshot(step, chain, generation, captured.layout, array.data, seconds=time.thread_time() - started)
         del array
         future.set_result(snapshot)
 
@@ -233,7 +237,7 @@ class Snapshotter:
         try:
             memory.reserve(size)
         except StateError as error:
-            _log.warning("no memory for snapshots", reason=str(error))
+            _log.warning("failed to allocate memory for snapshots", reason=str(error))
             return
         self._keep(memory)
 

@@ -1,7 +1,7 @@
-"""What the script gave to `ring.track`: named objects, and the tensors in the modules among them.
+"""The objects that the script has passed to ``ring.track``, and the tensors of the modules among them.
 
-Module tensors are found through `_parameters` and `_buffers` of every submodule, so buffers that are not persistent and
-buffers that forward assigned anew are there too; a tensor that hangs in several places is one.
+The tensors are read from each submodule's own parameters and buffers. This includes non-persistent buffers and buffers
+that the forward pass reassigns. A tensor that several modules share is counted once.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ from reknit.runtime.errors import StateError, UsageError
 from .module_settings import ModuleSettings
 
 Kind = Literal["parameter", "buffer", "transient"]
-"""transient: a buffer that `Module.state_dict()` leaves out (persistent=False)."""
+"""The kind of a module tensor. `transient` is a buffer that was registered with ``persistent=False``."""
 
 
 @runtime_checkable
 class Stateful(Protocol):
-    """Anything with the two methods that torch's optimizers and schedulers have."""
+    """An object with ``state_dict`` and ``load_state_dict``, such as an optimizer or a scheduler."""
 
     def state_dict(self) -> Any:
         """Return the state as nested plain values and tensors."""
 
     def load_state_dict(self, state_dict: Any) -> Any:
-        """Take over a state that `state_dict` returned."""
+        """Load a state that `state_dict` has returned."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Place:
-    """Where a module tensor hangs."""
+    """The location of a parameter or buffer in a tracked module."""
 
-    name: str  # tracked name, path of the submodule and the attribute, joined by dots
-    kind: Kind  # what it is there
-    module: torch.nn.Module  # the submodule that owns it
-    attribute: str  # its name in the submodule
-    tensor: torch.Tensor | None  # the tensor, or None where the submodule registered nothing yet
+    name: str  # The tracked name, the submodule's path and the attribute, joined by dots.
+    kind: Kind
+    module: torch.nn.Module  # The submodule that owns the tensor.
+    attribute: str  # The tensor's attribute name in that submodule.
+    tensor: torch.Tensor | None  # None if the submodule has registered None.
 
 
 Merge = Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]
-"""Makes one value of a buffer's value before a step and its values after each micro-batch, in their order."""
+"""Computes a buffer's new value from its value before the step and its value after each micro-batch, in order."""
 
 
 def _sum(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
@@ -76,66 +76,63 @@ MERGES: dict[str, Merge] = {
     "first": lambda _, values: values[0],
     "last": lambda _, values: values[-1],
 }
-"""Ways to merge a buffer that have a name; `sum`: the value before, and all that was added to it."""
+"""The named merge methods. ``sum`` adds the changes from all micro-batches to the previous value."""
 _EXTREMES = frozenset({"MinMaxObserver", "PerChannelMinMaxObserver"})
-"""Quantization observers that keep the smallest and the largest value; those with a moving average keep means."""
+"""Quantization observers whose buffers are merged across micro-batches by min and max instead of averaging."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Built:
-    """What a script has made before its first step, by name."""
+    """The trainable parameters and the optimizer groups that the script has set up before its first step."""
 
-    trained: dict[str, bool]  # whether each parameter requires a gradient
-    groups: dict[str, list[list[str]]]  # as `Tracked.groups`
+    trained: dict[str, bool]  # Maps each parameter's name to its `requires_grad`.
+    groups: dict[str, list[list[str]]]  # The result of `Tracked.groups`.
 
 
 _VALUES = operator.methodcaller("values")
 ROUNDS = "reknit_rounds"
-"""By which steps of several rounds are tracked, where there are any."""
+"""The name under which reknit tracks the gradient accumulation schedule, if the run has one."""
 OURS = frozenset({ROUNDS, "reknit_bounds"})
-"""Names under which reknit itself tracks something, or once did: a checkpoint may have it though nobody asks for it."""
+"""Names that reknit uses, or has used, for its own state. A checkpoint may contain them even if the script does not."""
 
 
 class Tracked:
-    """The tracked objects, by name, in the order they were given.
-
-    `add` takes more of them; everything else only reads.
-    """
+    """The objects that the script has passed to ``ring.track``, by name and in the order of registration."""
 
     def __init__(self, **objects: object) -> None:
         self.objects: dict[str, object] = {}
-        self.modules: dict[str, torch.nn.Module] = {}  # those of them that are modules
-        self.others: dict[str, Stateful] = {}  # all that are none
+        self.modules: dict[str, torch.nn.Module] = {}  # The tracked objects that are modules.
+        self.others: dict[str, Stateful] = {}  # The tracked objects that are not modules.
         self.optional: set[str] = set()  # Names of objects that a checkpoint may lack.
         self.reseeded: list[object] = []  # Random generators that are reseeded for each slot instead of being saved.
-        self.caches: set[str] = set()  # names of buffers that are none of the state: see `buffers`
-        # why nobody could go on from this state, though all of it can travel; empty if there is nothing
+        self.caches: set[str] = set()  # Names of buffers that are caches, and are not compared between workers.
+        # The reason why a run could not resume from this state even though it is serializable; usually empty.
         self.obstacle = ""
-        self.built = Built({}, {})  # what the script had made when its steps began
+        self.built = Built({}, {})  # The trainable parameters and optimizer groups before the first step.
         self._merges: list[tuple[str, Merge | None]] = []
         self._walked: list[torch.nn.Module] = []
         self._seen: list[int] = []
         self._kept: list[object] = []
         self._ever: dict[int, object] = {}
         self._structure = 0
-        # plain values on modules that the script changes in mid run
+        # Plain module attributes that the script changes during training.
         self.settings = ModuleSettings(lambda: self.modules, self.structure, self.caches)
         self.add(**objects)
 
     def add(self, **objects: object) -> None:
-        """Track more objects; `StateError`: a name is taken by another one, or one has no state to be taken."""
+        """Track more objects. Raise `StateError` if a name is already in use or an object has no ``state_dict``."""
         for name, value in objects.items():
             if not name.isidentifier():
-                raise StateError(f"{name!r} is not a name to track an object by", hint="use a plain identifier")
+                raise StateError(f"invalid name for a tracked object: {name!r}", hint="use a Python identifier")
             if self.objects.get(name, value) is not value:
                 raise StateError(
-                    f"{name} is tracked already, and is another object", hint="give each object its own name"
+                    f"a different object is already tracked as {name}", hint="give each object its own name"
                 )
             if not isinstance(value, torch.nn.Module) and not isinstance(value, Stateful):
                 raise StateError(
                     f"{name} is a {type(value).__name__} without state_dict() and load_state_dict()",
-                    hint="track modules, optimizers, schedulers, or an object of yours with these two methods; "
-                    f"wrap plain values in reknit.Values({name}=…)",
+                    hint="track a module, an optimizer, a scheduler or another object with these two methods; wrap "
+                    f"plain values in reknit.Values({name}=…)",
                 )
         self.objects.update(objects)
         self.optional |= {name for name, value in objects.items() if isinstance(value, Values)}
@@ -144,17 +141,17 @@ class Tracked:
         self.others = {name: x for name, x in rest.items() if isinstance(x, Stateful)}
 
     def merge(self, name: str, how: str | Merge) -> None:
-        """Say how the values of buffers become one; `name` may be a pattern as in file names."""
+        """Set how the values that a buffer has after each micro-batch are merged. ``name`` may be a glob pattern."""
         if isinstance(how, str) and how not in (*MERGES, "mean"):
             raise UsageError(
-                f"there is no way {how!r} to merge {name}", hint=f"one of mean, {', '.join(MERGES)}, or a function"
+                f"invalid merge method {how!r} for {name}", hint=f"use mean, {', '.join(MERGES)}, or a function"
             )
         names = [place.name for place in self.places() if place.kind != "parameter"]
         if not fnmatch.filter(names, name):
             close = difflib.get_close_matches(name, names, 1, 0.0)
             raise UsageError(
                 f"no tracked module has a buffer {name}",
-                hint=f"do you mean {close[0]}?" if close else "call ring.track(model=model) first",
+                hint=f"did you mean {close[0]}?" if close else "call ring.track(model=model) first",
             )
         self._merges.append((name, MERGES.get(how) if isinstance(how, str) else how))
 
@@ -163,24 +160,29 @@ class Tracked:
         return any(fnmatch.fnmatchcase(name, pattern) for pattern, _ in self._merges)
 
     def merge_of(self, name: str) -> Merge | None:
-        """Return the function that combines the values of a buffer, or None if they are averaged."""
-        said = next((merge for pattern, merge in reversed(self._merges) if fnmatch.fnmatchcase(name, pattern)), None)
-        if said is not None:
-            return said
+        """Return the function that merges a buffer's values across micro-batches, or None if they are averaged."""
+        declared = next(
+            (merge for pattern, merge in reversed(self._merges) if fnmatch.fnmatchcase(name, pattern)), None
+        )
+        if declared is not None:
+            return declared
         module, attribute = self.owner(name)
         extreme = type(module).__name__ in _EXTREMES and type(module).__module__.startswith("torch.ao.")
         return MERGES[attribute[:3]] if extreme and attribute in {"min_val", "max_val"} else None
 
     def owner(self, name: str) -> tuple[torch.nn.Module, str]:
-        """The module in which a parameter or buffer hangs, or would, and its name there; `StateError`: none."""
+        """Return the module that owns a parameter or buffer, and the attribute name.
+
+        Raise `StateError` if there is none.
+        """
         root, *path, attribute = name.split(".")
         try:
             return self.modules[root].get_submodule(".".join(path)), attribute
         except (KeyError, AttributeError) as error:
-            raise StateError(f"no tracked module can have {name}: {error}") from error
+            raise StateError(f"{name} does not belong to any tracked module: {error}") from error
 
     def structure(self) -> int:
-        """A number that changes whenever modules or parameters have come, gone or been replaced; takes microseconds."""
+        """Return a version counter that increases when tracked modules or parameters are added, removed or replaced."""
         seen = list(map(id, self._held()))
         if seen != self._seen or not self._walked:
             self._walked = [part for root in self.modules.values() for part in root.modules()]
@@ -191,21 +193,24 @@ class Tracked:
         return self._structure
 
     def _held(self) -> Iterator[object]:
-        """What hangs in the modules; without a loop in Python, for it is looked at several times in each step."""
+        """Iterate over all submodules and parameters.
+
+        This avoids Python loops, because it runs several times per step.
+        """
         held = itertools.chain(
             map(_torch_compat.own_modules, self._walked), map(_torch_compat.own_parameters, self._walked)
         )
         return itertools.chain.from_iterable(map(_VALUES, held))
 
     def buffer_count(self) -> int:
-        """How many buffers all modules have."""
+        """Return the total number of buffers in the tracked modules."""
         self.structure()
         return sum(
             buffer is not None for module in self._walked for buffer in _torch_compat.own_buffers(module).values()
         )
 
     def submodules(self) -> dict[str, torch.nn.Module]:
-        """All modules by name, those inside of others too."""
+        """Return the tracked modules and all their submodules by name."""
         return {
             f"{name}.{path}" if path else name: part
             for name, root in self.modules.items()
@@ -213,7 +218,7 @@ class Tracked:
         }
 
     def places(self) -> Iterator[Place]:
-        """Yield every place of a module tensor: all parameters first, then all buffers; shared tensors repeatedly."""
+        """Yield the location of every parameter and then of every buffer. A shared tensor appears once per location."""
         owners = [
             (f"{name}.{path}" if path else name, module)
             for name, root in self.modules.items()
@@ -228,7 +233,7 @@ class Tracked:
                 yield Place(f"{prefix}.{attribute}", kind, module, attribute, buffer)
 
     def parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) of all modules, each parameter once, in the order of the layout."""
+        """Return (name, parameter) for each distinct parameter, in the order of the serialized layout."""
         return [
             (place.name, place.tensor)
             for place in self._once()
@@ -236,13 +241,14 @@ class Tracked:
         ]
 
     def trained(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) of those that get a gradient now: they require one and are in no running average."""
+        """Return (name, parameter) for the trainable parameters that currently require a gradient."""
         return [(name, p) for name, p in self.trainable() if p.requires_grad]
 
     def trainable(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) of all that may get a gradient: they are in no running average.
+        """Return (name, parameter) for all parameters except those of an ``AveragedModel``.
 
-        `torch.optim.swa_utils.AveragedModel` copies parameters with their `requires_grad`, but nobody trains the copy.
+        ``torch.optim.swa_utils.AveragedModel`` copies parameters with their ``requires_grad``, but the copies are never
+        trained.
         """
         averages = [
             part
@@ -254,11 +260,11 @@ class Tracked:
         return [(name, p) for name, p in self.parameters() if id(p) not in averaged]
 
     def buffers(self) -> list[tuple[str, torch.Tensor]]:
-        """Return (name, buffer) of all modules, each buffer once, also those not persistent, in the layout's order."""
+        """Return (name, buffer) for each distinct buffer, including non-persistent ones, in the order of the layout."""
         return [(p.name, p.tensor) for p in self._once() if p.kind != "parameter" and p.tensor is not None]
 
     def signature(self) -> tuple[str, ...]:
-        """Return one `name dtype shape` for each module tensor: parameters, then buffers."""
+        """Return a `name dtype shape` string for each parameter and then each buffer of the tracked modules."""
         lines = []
         for place in self._once():
             if place.tensor is not None:
@@ -267,12 +273,12 @@ class Tracked:
         return tuple(lines)
 
     def begin(self) -> None:
-        """Record what the script has built before its first step."""
+        """Record the `requires_grad` flags, optimizer groups and module attributes from before the first step."""
         self.built = Built({name: p.requires_grad for name, p in self.parameters()}, self.groups())
         self.settings.begin()
 
     def groups(self) -> dict[str, list[list[str]]]:
-        """Names of the parameters in each group of each optimizer; "" for one that is in no module any more."""
+        """Return the parameter names in each group of each optimizer, with "" for a parameter outside any module."""
         names: dict[int, str] = {}
         for place in self.places():
             names.setdefault(id(place.tensor), place.name)
@@ -283,9 +289,10 @@ class Tracked:
         }
 
     def check(self) -> None:
-        """Check that optimizers update only tensors that are tracked, or were: a layer may have been replaced.
+        """Check that the optimizers update only tensors that are tracked, or were tracked before a layer was replaced.
 
-        Others would differ between workers: a `StateError` names the first.
+        Raises:
+            StateError: If an optimizer updates any other tensor, which would differ between workers.
         """
         self.structure()
         known = {id(place.tensor) for place in self.places()} | self._ever.keys()
@@ -296,15 +303,15 @@ class Tracked:
                 for i, tensor in enumerate(group["params"]):
                     if id(tensor) not in known:
                         raise StateError(
-                            f"{name} updates a tensor that is in no tracked module: group {g}, number {i}, "
+                            f"{name} updates a tensor that is in no tracked module: group {g}, index {i}, "
                             f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)}",
                             hint="track the module that owns it as well: ring.track(model=model, optimizer=optimizer)",
                         )
 
     def prime(self) -> None:
-        """Let each `GradScaler` make its scale, which it does at first use.
+        """Initialize the scale of each ``GradScaler``, which normally happens on first use.
 
-        A worker without a micro-batch (a spare, a learner) would never use it, and `scaler.step` would fail.
+        A spare or syncing worker has no micro-batch, so it would never scale a loss, and ``scaler.step`` would fail.
         """
         device = next((p.device for _, p in self.parameters()), torch.device("cpu"))
         for other in self.others.values():

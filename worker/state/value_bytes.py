@@ -1,4 +1,4 @@
-"""One value of the script's own as bytes, and back, without pickle: tensors, arrays, numbers, text and containers."""
+"""Converts a user value (tensors, arrays, numbers, strings and containers) to bytes and back, without pickle."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reknit.runtime.errors import parsing
 
 
 def to_bytes(value: Any, what: str) -> bytes:
-    """Return a value as bytes; a `StateError` names what in it cannot travel, `what` being its own name."""
+    """Serialize ``value``. If a part is not serializable, raise a `StateError` that names it relative to ``what``."""
     tensors: list[Any] = []
 
     def take(tensor: torch.Tensor, path: str) -> int:
@@ -26,12 +26,12 @@ def to_bytes(value: Any, what: str) -> bytes:
 
 @parsing("a value")
 def from_bytes(data: bytes) -> Any:
-    """Return the value with fresh tensors, in the memory of the processor; a `WireError` if these are no such bytes."""
+    """Deserialize a value, with its tensors on the CPU. Raise `WireError` if ``data`` is invalid."""
     coded, tensors = msgpack_codec.unpack(data)
 
     def fresh(number: int) -> torch.Tensor:
         dtype, shape, raw = tensors[number]
-        tensors[number] = None  # each has one place: named a million times it would fill the memory
+        tensors[number] = None  # Allow one reference each, so that a crafted message cannot exhaust the memory.
         if not raw:
             return torch.empty(0, dtype=dtype_named(dtype), device="cpu").reshape(shape)
         return torch.frombuffer(bytearray(memoryview(raw)), dtype=torch.uint8).view(dtype_named(dtype)).reshape(shape)

@@ -1,4 +1,4 @@
-"""Gradient accumulation: optimizer steps that consist of several *rounds* of slots.
+"""Gradient accumulation: an optimizer step consists of several *rounds*, each with its own all-reduce.
 
 For the ring, each round is an ordinary step, so slot assignment, sample order and ledger do not depend on accumulation.
 Only the optimizer waits for the last round. The sum of the earlier rounds is therefore training state, and it is
@@ -28,7 +28,7 @@ _NORM_CHUNK = 1 << 16
 
 
 class GradientSum:
-    """The sum of the reduced gradients of a step's rounds so far.
+    """Accumulates the all-reduced gradients over the gradient accumulation rounds of one optimizer step.
 
     Attributes:
         is_last_round: Whether the next round to be added completes its step.
@@ -42,7 +42,7 @@ class GradientSum:
         self.clear()
 
     def clear(self) -> None:
-        """Reset the sum for the next step."""
+        """Reset the accumulated gradients for the next optimizer step."""
         self._names: list[str] = []
         self._values: list[torch.Tensor] = []
         self._counts: list[float] = []
@@ -51,7 +51,7 @@ class GradientSum:
     def add(
         self, names: list[str], values: list[torch.Tensor], counts: list[float], loss_stats: list[float]
     ) -> tuple[list[torch.Tensor], list[float], list[float]]:
-        """Add a round and return the sums. For a step with a single round, return the arguments without a copy.
+        """Add the gradients of one accumulation round, and return the totals. A single round is not copied.
 
         Args:
             names: The names of the trained parameters.
@@ -69,8 +69,9 @@ class GradientSum:
             self._counts, self._loss_stats = counts, loss_stats
         elif names != self._names:
             raise UnsupportedInRingMode(
-                f"the rounds of a step train different things: {', '.join(sorted({*names} ^ {*self._names}))[:200]}",
-                hint="freeze and unfreeze after the loop over the micro-batches, not inside it",
+                "the accumulation rounds of a step train different parameters: "
+                f"{', '.join(sorted({*names} ^ {*self._names}))[:200]}",
+                hint="freeze and unfreeze parameters after the loop over the micro-batches, not inside it",
             )
         else:
             for total, value in zip(self._values, values, strict=True):
@@ -80,16 +81,16 @@ class GradientSum:
         return self._values, self._counts, self._loss_stats
 
     def record_norm(self, means: Iterable[torch.Tensor]) -> None:
-        """Record the squared norm of the mean gradient, if it is needed and the step is complete."""
+        """Record the squared norm of a complete step's mean gradient, if the gradient noise is being measured."""
         if self._measures_norm and self.is_last_round:
             self.squared_norm = squared_norm(means)
 
     def export(self) -> list[Any]:
-        """Return the sums in a serializable form."""
+        """Return the accumulated gradients, counts and loss statistics as a serializable list."""
         return [self._names, self._values, self._counts, self._loss_stats]
 
     def load(self, exported: Sequence[Any]) -> None:
-        """Load sums that :meth:`export` returned."""
+        """Restore the accumulated gradients, counts and loss statistics that :meth:`export` returned."""
         self._names, self._values, self._counts, self._loss_stats = exported
 
 
@@ -104,13 +105,13 @@ def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
 
 
 SQUARED_NORM = "squared_gradient_of_a_slot"
-"""The metric in which each slot reports its squared gradient norm. The ledger stores this name."""
+"""The name of the metric that holds the squared gradient norm of a micro-batch. The sample ledger stores it."""
 LrRule: TypeAlias = Literal["linear", "sqrt"]
 _RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
 
 
 class AccumulatedStep(msgspec.Struct, frozen=True):
-    """The totals of all rounds of a step, other than the gradient."""
+    """The sample count, metrics and other totals of an optimizer step over all of its accumulation rounds."""
 
     rounds: int
     samples: int
@@ -120,7 +121,7 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
 
 
 class Accumulation:
-    """Decides when a step is complete, accumulates its rounds, and scales the learning rate.
+    """Implements gradient accumulation, in which an optimizer step consists of several all-reduces (rounds).
 
     Args:
         slots: The number of slots per round.
@@ -135,10 +136,11 @@ class Accumulation:
         self, slots: int, accumulate: int | Mapping[int, int] | GradientNoise = 1, lr_rule: LrRule | None = None
     ) -> None:
         if lr_rule is not None and lr_rule not in _RULES:
-            raise UsageError(f"there is no lr_rule {lr_rule!r}", hint=f"one of {', '.join(_RULES)}, or leave it out")
+            raise UsageError(f"unknown lr_rule {lr_rule!r}", hint=f"use one of {', '.join(_RULES)}, or omit lr_rule")
         if isinstance(accumulate, GradientNoise) and slots < 2:
             raise UsageError(
-                "GradientNoise compares the micro-batches of a step, and there is one", hint="take two slots or more"
+                "GradientNoise compares the micro-batches of a step, but the step has only one",
+                hint="call ring.steps with slots=2 or more",
             )
         self._slots = slots
         self._adaptive = accumulate if isinstance(accumulate, GradientNoise) else None
@@ -163,11 +165,11 @@ class Accumulation:
 
     @property
     def measures_noise(self) -> bool:
-        """Whether each slot must report the squared norm of its gradient."""
+        """Whether the gradient noise is measured, which requires the squared gradient norm of each micro-batch."""
         return self._adaptive is not None
 
     def continues_after(self, step: int) -> bool:
-        """Return whether another round follows the round with index ``step``, which is being computed."""
+        """Return whether the optimizer step needs another accumulation round after the round with index ``step``."""
         if not self.schedule:
             return False
         rounds = (
@@ -178,7 +180,7 @@ class Accumulation:
         return self.rounds_done + 1 < rounds
 
     def add(self, settled: Settled, samples: int) -> None:
-        """Add the metrics and the number of samples of a committed round."""
+        """Add the metrics and the sample count of one gradient accumulation round to the step's totals."""
         for (name, mean), weight in zip(settled.metrics.items(), settled.weights_of_metrics, strict=True):
             before, total_weight = self.metrics.get(name, (mean, 0.0))
             if total_weight and weight:
@@ -194,7 +196,7 @@ class Accumulation:
         self.rounds_done += 1
 
     def end(self) -> AccumulatedStep:
-        """Return the totals of the completed step, and reset them for the next one."""
+        """Return the totals of the completed optimizer step, and reset them for the next step."""
         slot_norm, count = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
         if self._adaptive:
             self.noise = accumulation_schedule.observe(
@@ -221,8 +223,8 @@ class Accumulation:
         for optimizer in {id(one): one for one in optimizers}.values() if self._rule else ():
             if any(not isinstance(group.get("lr"), float | int | torch.Tensor) for group in optimizer.param_groups):
                 raise UsageError(
-                    f"lr_rule has nothing to act on: {type(optimizer).__name__} finds its learning rate by itself",
-                    hint="leave lr_rule out",
+                    f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses its own learning rate",
+                    hint="omit lr_rule",
                 )
             scaled_step = self._with_scaled_lr(type(optimizer).__name__, optimizer.step)
             vars(optimizer)["step"] = types.MethodType(scaled_step, optimizer)
@@ -232,8 +234,9 @@ class Accumulation:
         def scaled_step(optimizer: torch.optim.Optimizer, closure: Any = None, **options: Any) -> Any:
             if closure is not None:
                 raise UsageError(
-                    f"lr_rule does not go with {name}.step(closure): the batch is not known before the closure has run",
-                    hint="compute the gradient first, then call step() without a closure; or leave lr_rule out",
+                    f"lr_rule cannot be used with {name}.step(closure), because the batch size is unknown until "
+                    "the closure has run",
+                    hint="compute the gradient first and call step() without a closure, or omit lr_rule",
                 )
             if self._factor == 1.0:
                 return step(**options)
@@ -256,7 +259,7 @@ class Accumulation:
         self._factor = 1.0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the committed rounds of the current step and the noise estimate."""
+        """Return the gradients and metrics accumulated so far in this step, and the gradient noise estimate."""
         return {
             "done": self.rounds_done,
             "samples": self.samples,
@@ -267,7 +270,7 @@ class Accumulation:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a state that :meth:`state_dict` returned."""
+        """Restore the gradient accumulation state that :meth:`state_dict` returned."""
         self.rounds_done, self.samples = state["done"], state["samples"]
         self.metrics, self.nonfinite = dict(state["metrics"]), state["nonfinite"]
         self.gradients.load(state["gradients"])

@@ -1,4 +1,4 @@
-"""Pure functions that choose the number of rounds per optimizer step, from a schedule or from the gradient noise.
+"""Pure functions that choose the number of gradient accumulation rounds, by a schedule or the gradient noise.
 
 The gradient noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018) is the batch size at
 which the noise in a gradient is as large as the true gradient. Smaller batches mostly follow noise, and much larger
@@ -21,7 +21,7 @@ MIN_STEPS_BETWEEN_CHANGES = 20
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GradientNoise:
-    """Adapts the number of rounds per step to the gradient noise scale, in powers of two.
+    """Adapts the number of gradient accumulation rounds per step to the gradient noise scale, in powers of two.
 
     Args:
         largest: The maximum number of rounds per step. It must be a power of two and at least 2.
@@ -39,7 +39,7 @@ class GradientNoise:
 
     def __post_init__(self) -> None:
         if self.largest < 2 or self.largest & (self.largest - 1):
-            raise UsageError(f"largest is {self.largest}, and steps take 1, 2, 4, … rounds", hint="say 2, 4, 8, …")
+            raise UsageError(f"largest must be a power of two of at least 2, got {self.largest}", hint="use 2, 4, 8, …")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,14 +55,14 @@ class NoiseEstimate:
 
     @property
     def scale(self) -> float:
-        """The noise scale in micro-batches. It is infinite while no signal is measurable."""
+        """The gradient noise scale, in micro-batches. It is infinite if the estimated true gradient norm is zero."""
         if self.variance <= 0:
             return 0.0
         return self.variance / self.signal if self.signal > 0 else math.inf
 
 
 def parse_schedule(accumulate: Any) -> dict[int, int]:
-    """Return the ``accumulate`` argument as a map from a round's index to the rounds per step from there on.
+    """Convert the ``accumulate`` argument to a map from a starting index to the accumulation rounds per step.
 
     The map is empty if the optimizer steps after every round.
 
@@ -71,24 +71,29 @@ def parse_schedule(accumulate: Any) -> dict[int, int]:
     """
     if not isinstance(accumulate, int | Mapping):
         raise UsageError(
-            f"accumulate is {accumulate!r}", hint="write 4, {0: 1, 1000: 4}, or reknit.GradientNoise(largest=8)"
+            f"invalid value for accumulate: {accumulate!r}",
+            hint="pass a number such as 4, a schedule such as {0: 1, 1000: 4}, or reknit.GradientNoise(largest=8)",
         )
     schedule = {0: accumulate} if isinstance(accumulate, int) else dict(accumulate)
     for first, rounds in schedule.items():
         if isinstance(first, bool) or not isinstance(first, int) or first < 0:
-            raise UsageError(f"accumulate has the step {first!r}", hint="write {0: 1, 1000: 4}: from step 1000 on 4")
+            raise UsageError(
+                f"invalid step {first!r} in the accumulate schedule",
+                hint="use non-negative integers as keys; for example, {0: 1, 1000: 4} accumulates 4 rounds from step "
+                "1000 on",
+            )
         if isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1:
-            raise UsageError(f"accumulate is {rounds!r} from step {first} on, must be a whole number, at least 1")
+            raise UsageError(f"accumulate must be an integer of at least 1, got {rounds!r} for step {first}")
     return dict(sorted(schedule.items())) if schedule != {0: 1} else {}
 
 
 def rounds_at(schedule: Mapping[int, int], first: int) -> int:
-    """Return the number of rounds of the step that starts with the round ``first``."""
+    """Return the number of gradient accumulation rounds of the optimizer step that starts at index ``first``."""
     return next((rounds for start, rounds in sorted(schedule.items(), reverse=True) if start <= first), 1)
 
 
 def observe(noise: NoiseEstimate, *, each: float, mean: float, count: float, slots: int, largest: int) -> NoiseEstimate:
-    """Update the estimate with a completed step, and choose the number of rounds of the next step.
+    """Update the gradient noise estimate after a step, and choose the next number of accumulation rounds.
 
     The number doubles when the noise scale reaches the doubled size, and halves when the scale falls below half of the
     current size. A constant noise scale therefore gives a constant size.

@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import delete, remove_directory, tidy
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.local_cache import note_uploaded
+from reknit.checkpoint.local_cache import mark_uploaded
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     MANIFEST,
@@ -37,9 +37,9 @@ from reknit.checkpoint.manifest import (
     measured_checkpoint_id,
     offline_checkpoint_id,
 )
-from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import expendable
-from reknit.checkpoint.storage import Folder, is_address
+from reknit.checkpoint.storage import StoragePath, is_address
 from reknit.checkpoint.tensor_layout import Layout, chunk_count
 from reknit.events import (
     CheckpointCommitted,
@@ -66,14 +66,14 @@ from reknit.worker.state.tracked import Tracked
 from .memory_snapshots import MemorySnapshots
 
 STANDBY_WRITERS = 2
-"""The number of workers after the first one that announce their copy even if they have no file to write."""
+"""The number of workers, besides the first, that report holding a snapshot even if they write no file."""
 _Versions = tuple[dict[int, int], dict[int, int]]
 """The version counters of the parameters and of the buffers, by tensor ID."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _HeldSnapshot:
-    """A confirmed copy of the state, kept in case files of its checkpoint are reassigned to this worker."""
+    """A verified snapshot, kept in case files of its checkpoint are reassigned to this worker."""
 
     snapshot: Snapshot
     writers: tuple[str, ...]  # The workers that hold the same copy.
@@ -81,7 +81,7 @@ class _HeldSnapshot:
 
 
 class Checkpointer:
-    """Takes the copies of the state, and has them written or sent.
+    """Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
 
     Args:
         driver: The interface to the ring protocol.
@@ -180,10 +180,10 @@ class Checkpointer:
         self._versions = self._tensor_versions() if copying else ({}, {})
 
     def before_micro_batches(self, step: int) -> None:
-        """Check whether the script has modified the state since :meth:`begin_step` started to copy it.
+        """Check whether the script has modified the training state while it is being copied in the background.
 
-        The copy then cannot be compared with the step's digests. If the script modified weights without waiting for
-        the copy, the copy is torn and is discarded.
+        Such a copy cannot be compared with the step's digests. If the script modified weights without waiting for the
+        copy, the copy may be inconsistent and is discarded.
         """
         if self._is_copying(step) and self._versions[0] and self._versions != (current := self._tensor_versions()):
             self._changed_at = step
@@ -192,7 +192,7 @@ class Checkpointer:
                 self._changes_weights_early, self._torn_at = True, step
 
     def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
-        """Take a checkpoint of the state after ``committed``, which was evaluated and may be the best so far."""
+        """Take a checkpoint of the state that was just evaluated, because it may be the best so far."""
         step = committed.step + 1
         if self._writer is not None and self.checkpoint_step != step:
             self._scheduled = measured_checkpoint_id(self._driver.context.run, step, committed.generation), committed
@@ -246,7 +246,7 @@ class Checkpointer:
         return True
 
     def _start_final(self, committed: Committed, checkpoint: str) -> None:
-        """Start the checkpoint of the final state, which follows the step ``committed``."""
+        """Start the checkpoint of the final training state, which results from the step ``committed``."""
         if self._writer is not None:
             self.checkpoint_id, self._scheduled = checkpoint, (checkpoint, committed)
             self.checkpoint_step = committed.step + 1
@@ -269,7 +269,7 @@ class Checkpointer:
         if not self._warm and step > 0 and (self._writer is not None or self._driver.state.generation > 0):
             # The state has its final size after the first optimizer step. Touch the memory before it is needed.
             self._warm = True
-            # `Inspection` reports an unserializable state, and training continues.
+            # `SerializabilityCheck` reports an unserializable state, and training continues.
             with contextlib.suppress(StateError):
                 if self._writer is not None:
                     self._snapshotter.prepare()
@@ -305,19 +305,19 @@ class Checkpointer:
         self._driver.send(ev.CopyStarted(step))
         try:
             script = self._export_script()
-            future = self._snapshotter.begin(step, chain=chain, generation=generation, for_learners=True)
+            future = self._snapshotter.begin(step, chain=chain, generation=generation, for_joining_workers=True)
         except StateError as error:  # Every other worker would fail in the same way.
             self._driver.send(ev.CopyFailed(str(error), permanent=True))
             return
         future.add_done_callback(lambda done: self._serve_copy(done, ledger, script))
 
     def wait(self) -> None:
-        """Wait until all copies are complete. The weights can be modified afterwards."""
+        """Wait until all background copies of the training state are done, so that the weights can be modified."""
         self._snapshotter.wait()
         self.memory.wait()
 
     def close(self, seconds: float) -> None:
-        """Wait up to ``seconds`` for the files that are being written."""
+        """Close the checkpoint writer, waiting up to ``seconds`` for the files that it is still writing."""
         if self._writer is not None:
             self._writer.close(seconds)
 
@@ -359,7 +359,7 @@ class Checkpointer:
         return weights_are_finite(snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()})
 
     def confirm(self, step: int, weights: int, state: int) -> None:
-        """Record the digests that all workers had before ``step``. A digest of 0 was not compared."""
+        """Record the workers' agreed digests of the state before ``step``, and verify the snapshots against them."""
         if step == self._changed_at:
             weights = state = 0
         with self._lock:
@@ -368,17 +368,17 @@ class Checkpointer:
         self.memory.committed(step, lambda snapshot: self._mismatch(snapshot, weights, 0))
 
     def discard(self) -> None:
-        """Discard all copies, because another state was loaded."""
+        """Discard all pending snapshots and fail their checkpoints, because a peer's state was loaded."""
         self.memory.discard()
         with self._lock:
             discarded, self._copied = list(self._copied.values()), {}
         for checkpoint, snapshot, _ in discarded:
             assert self._writer is not None
             self._writer.cancel(checkpoint)
-            self._fail(checkpoint, snapshot.step, "its state was not the run's")
+            self._fail(checkpoint, snapshot.step, "its state differed from the state of the other workers")
 
     def _release_if_confirmed(self) -> None:
-        """Release the checkpoint that is both copied and confirmed. The thread that is second does this."""
+        """Let the writer report a checkpoint once both its snapshot and the workers' agreed digests are available."""
         with self._lock:
             step, weights, state = self._agreed_digests
             ready = self._copied.pop(step, None)
@@ -392,16 +392,19 @@ class Checkpointer:
         for name, copied_step in abandoned:
             assert self._writer is not None
             self._writer.cancel(name)
-            self._fail(name, copied_step, "the copy of the state was finished too late to be verified")
+            self._fail(name, copied_step, "the snapshot was completed too late to be verified")
         if ready is None:
             return
         checkpoint, snapshot, writers = ready
         self._release(checkpoint, snapshot, writers, lambda: self._mismatch(snapshot, weights, state))
 
     def _mismatch(self, snapshot: Snapshot, weights: int, state: int) -> str:
-        """Return why a copy is invalid, or an empty string. This runs on a background thread."""
+        """Return the reason why a snapshot is invalid, or an empty string. This runs on a background thread."""
         if snapshot.step == self._torn_at:
-            return "the script has changed weights while they were copied; from now on it waits for that"
+            return (
+                "the script modified the weights during the snapshot; later snapshots will block the script until "
+                "they are complete"
+            )
         if self._digests is None:
             return ""
         read_weights, optimizer_digest = self._readers.get(snapshot.step, self._digests[0].of), self._digests[1]
@@ -411,14 +414,18 @@ class Checkpointer:
             )
         except (KeyError, ValueError):
             return ""  # The script has replaced layers since the copy was taken, so the names differ.
-        return "" if same else "its copy of the state is not what the workers agreed on: bad memory?"
+        return (
+            ""
+            if same
+            else "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
+        )
 
     def _fail(self, checkpoint: str, step: int, reason: str) -> None:
         reason = f"{self._worker}: {reason}"
         self._post(CheckpointFailed(checkpoint=checkpoint, reason=reason, step=step, worker=self._worker))
 
     def _share(self, snapshot: Snapshot, writers: Sequence[str]) -> Sequence[int]:
-        """Return the numbers of the files that this worker writes."""
+        """Return the indices of the checkpoint files that this worker must write."""
         assert self._writer is not None
         chunks = chunk_count(snapshot.layout.total, self._writer.chunk_bytes)
         return assign([INDEX_NUMBER, *range(chunks)], writers).get(self._worker, ())
@@ -454,8 +461,8 @@ class Checkpointer:
 
     def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
         error = done.exception()
-        if error is not None:  # The joining workers then ask another worker.
-            self._driver.send(ev.CopyFailed(f"the copy failed: {error}"))
+        if error is not None:  # The joining workers then try a different source.
+            self._driver.send(ev.CopyFailed(f"the snapshot failed: {error}"))
             return
         snapshot = done.result()
         self._driver.send(
@@ -470,24 +477,24 @@ _log = log.get("checkpoint")
 
 
 class OfflineCommitter:
-    """Commits offline checkpoints from the writer's reports, and publishes the reports of all other checkpoints."""
+    """Commits the checkpoints that are written without the broker, and publishes the progress of all others."""
 
     def __init__(self, driver: RingDriver) -> None:
         self._driver = driver
         self._files: dict[str, dict[int, CheckpointWritten]] = {}
 
     def started(self, checkpoint: str) -> None:
-        """Note that this worker has started to write an offline checkpoint."""
+        """Record that this worker has started to write a checkpoint while the broker is unreachable."""
         self._driver.send(ev.OfflineCheckpointStarted(checkpoint))
 
     def wait(self, timeout: float) -> None:
-        """Wait until all started checkpoints are committed or have failed."""
+        """Wait up to ``timeout`` seconds until all checkpoints written without the broker are committed or failed."""
         driver = self._driver
         if not driver.wait_until(lambda: not driver.state.offline_schedule.writing, timeout):
             print_notice(f"checkpoint failed: it was not committed within {timeout:g} s")
 
     def report(self, event: CheckpointWritten | CheckpointFailed) -> None:
-        """Handle a written file or a failure. The last file of a checkpoint commits it on the calling thread."""
+        """Publish a checkpoint writer's report or, without the broker, commit the checkpoint after its last file."""
         if not is_offline_checkpoint(event.checkpoint):
             self._driver.sink.post(event)
         elif isinstance(event, CheckpointFailed):
@@ -505,7 +512,7 @@ class OfflineCommitter:
 
     def _commit(self, files: dict[int, CheckpointWritten]) -> None:
         driver, context = self._driver, self._driver.context
-        root = folder_at(context.checkpoint_dir)
+        root = storage_path(context.checkpoint_dir)
         listed = list_manifests(root, context.job)
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         parent = next((item.manifest.checkpoint for item in lineage if item.manifest is not None), "")
@@ -516,7 +523,7 @@ class OfflineCommitter:
         driver.send(ev.OfflineCheckpointCommitted(manifest.step, sum(file.cost for file in files.values())))
         try:
             if is_address(context.checkpoint_dir):
-                note_uploaded(context.checkpoint_dir, manifest)
+                mark_uploaded(context.checkpoint_dir, manifest)
             self._apply_retention(root)
         except _STORAGE_ERRORS as error:
             _log.warning("failed to delete old checkpoints; will retry after the next checkpoint", reason=str(error))
@@ -541,7 +548,7 @@ class OfflineCommitter:
             finite=index.finite,
         )
 
-    def _apply_retention(self, root: Folder) -> None:
+    def _apply_retention(self, root: StoragePath) -> None:
         context = self._driver.context
         listed = list_manifests(root, context.job)
         for path, _, _ in expendable(listed, run=context.run, keep=context.checkpoint_keep, goal=context.keep_best):
@@ -551,7 +558,7 @@ class OfflineCommitter:
         print_notice(f"checkpoint failed: {reason}")
         context = self._driver.context
         if not is_address(context.checkpoint_dir):  # Free the disk for the next attempt.
-            path = folder_at(context.checkpoint_dir) / context.job / directory_name(step, checkpoint)
+            path = storage_path(context.checkpoint_dir) / context.job / directory_name(step, checkpoint)
             with contextlib.suppress(OSError):
                 if not (path / MANIFEST).exists():
                     tidy(path, frozenset())

@@ -27,10 +27,10 @@ class ActiveSession(Protocol):
         """The connection to the broker, or None without a launcher."""
 
     def report_failure(self, error: BaseException) -> None:
-        """Publish that the script raised an exception."""
+        """Publish an event that reports an exception raised by the training script."""
 
     def drain(self, reason: str) -> None:
-        """Leave gracefully, at the next step or shard boundary."""
+        """Ask this worker to leave the job gracefully, after the current training step or leased shard."""
 
 
 _current: ActiveSession | None = None
@@ -38,7 +38,7 @@ _joined = _trained = _left = _asked_to_leave = False
 
 
 def current() -> ActiveSession | None:
-    """Return the session that is open, or that ended with an exception and can still report it."""
+    """Return this process's session, which is either open or has failed and can still report its error."""
     return _current
 
 
@@ -66,7 +66,7 @@ def mark_training_started() -> None:
 
 
 def has_left() -> bool:
-    """Return whether this process has left the job on request. The rest of its script then runs undisturbed."""
+    """Return whether this worker has left the job gracefully, after which its script may run to the end."""
     return _left
 
 
@@ -83,7 +83,7 @@ def mark_asked_to_leave() -> None:
 
 
 def was_asked_to_leave() -> bool:
-    """Return whether that happened. An import can swallow the exception that the signal handler raises."""
+    """Return whether this process received SIGTERM before it had a session, even if the script ignored it."""
     return _asked_to_leave
 
 

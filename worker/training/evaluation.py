@@ -2,7 +2,7 @@
 
 Each micro-batch has its own seed, so its score does not depend on the worker that computes it. The workers publish
 their scores to the event log, and each worker sums all of them in order. No worker waits for a particular peer: if one
-dies, the others score its micro-batches, and a worker that replays the step finds all scores in the log.
+dies, its peers score its micro-batches, and a worker that replays the step finds all scores in the log.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ from .step_loop import RunPosition, StepLoop
 _PUBLISH_INTERVAL = 0.2
 _MAX_SCORES_PER_EVENT = 500
 _MIN_STEAL_DELAY = 0.5
-"""The minimum time in seconds without a score from a member before its last micro-batch is stolen."""
+"""The minimum seconds without a result from a peer before this worker takes over its last micro-batch."""
 _STEAL_DELAY_FACTOR = 2.0
-"""That time is also at least this multiple of this worker's slowest micro-batch."""
+"""The delay before taking over a peer's last micro-batch, as a multiple of this worker's slowest micro-batch."""
 _REPUBLISH_AFTER = 10.0
 """The time in seconds after which scores that have not appeared in the event log are published again."""
 _POLL_SECONDS = 0.1
@@ -57,7 +57,7 @@ Measure = Callable[[Any], Any]
 
 
 class Evaluator:
-    """Runs the evaluations of a run."""
+    """Implements ``Ring.evaluate``, which distributes the evaluation of a dataset over all workers."""
 
     def __init__(self, loop: StepLoop) -> None:
         self._loop = loop
@@ -77,9 +77,9 @@ class Evaluator:
                 self._loop.replica.save_evaluated(next_step_started=self._loop.stage == "before")
             elif keep_best:
                 wanted, returned = policy.metric_of(keep_best), ", ".join(sorted(means))
-                script_misuse.tell(
+                script_misuse.warn_once(
                     "keep_best",
-                    f"--keep-best: an evaluation gave {returned}, not {wanted}: without that no best one is kept",
+                    f"--keep-best has no effect: the evaluation returned {returned}, but not {wanted}",
                 )
             return means
         finally:
@@ -92,7 +92,10 @@ class Evaluator:
         position = loop.position()
         samples = length_of(dataset, "ring.evaluate")
         if micro_batch < 1:
-            raise UsageError(f"micro_batch is {micro_batch}, must be at least 1", hint="check micro_batch")
+            raise UsageError(
+                f"micro_batch must be at least 1, got {micro_batch}",
+                hint="set micro_batch to the number of samples to evaluate at a time",
+            )
         if position != self._position:
             self._position, self._counts = position, {}
         number = self._counts.get(name, 0)
@@ -106,7 +109,7 @@ class Evaluator:
         def score(batch: int) -> Sums:
             ids = range(batch * micro_batch, min((batch + 1) * micro_batch, samples))
             loop.report_busy(tuple(ids))
-            seed_all(batch_seed(loop.batches.course.seed, name, number, position.step, batch))
+            seed_all(batch_seed(loop.batches.schedule.seed, name, number, position.step, batch))
             fetched = fetch(ids)
             return to_sums(measure(fetched.batch), fetched.size) if fetched.size else {}
 
@@ -137,7 +140,7 @@ def _members(loop: StepLoop) -> tuple[str, ...]:
 
 
 class _Evaluation:
-    """One worker's part in one evaluation."""
+    """Runs this worker's share of one distributed evaluation, and collects the results of the other workers."""
 
     def __init__(
         self, key: str, position: RunPosition, scores: ScoreExchange, loop: StepLoop, context: WorkerContext
@@ -153,7 +156,7 @@ class _Evaluation:
         self._published_at = time.monotonic()
 
     def run(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
-        """Score micro-batches until all of them have a score, and return the means."""
+        """Evaluate micro-batches until the workers have covered all of them, and return the mean of each metric."""
         limit = self._scores.hang_timeout
         if not limit or not self._after_last_step:
             return self._score_all(count, score)  # The membership service detects a hang in the next step.
@@ -172,8 +175,8 @@ class _Evaluation:
 
     def _on_hang(self, number: int) -> None:
         reason = (
-            f"ring.evaluate after the last step: micro-batch {number} is being measured for more than "
-            f"{self._scores.hang_timeout:g} s, the others have measured it and finished"
+            f"ring.evaluate is stuck after the last step: micro-batch {number} has taken more than "
+            f"{self._scores.hang_timeout:g} s, and the other workers have already finished it"
         )
         assert self._loop.job.bus is not None
         _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.index, reason)
@@ -231,7 +234,7 @@ class _Evaluation:
         self._published_at = time.monotonic()
 
     def _wait(self, num_known: int) -> None:
-        """Wait for more scores, and schedule those that the event log seems to have lost to be published again."""
+        """Wait for more evaluation results, and schedule this worker's unacknowledged ones to be published again."""
         scores = self._scores
         with scores.cv:
             latest = scores.table(self._key)
@@ -243,7 +246,7 @@ class _Evaluation:
 
 
 class _Union(Container[int]):
-    """The micro-batches whose scores are either in the table or on their way to it."""
+    """The set of micro-batches whose evaluation results were either received or computed by this worker."""
 
     def __init__(self, table: ScoreTable, measured: Container[int]) -> None:
         self._known, self._measured = table, measured
@@ -280,7 +283,7 @@ def run_start(
 
 
 class ScoreExchange:
-    """Publishes scores to the event log, and collects all scores since the start of the run.
+    """Exchanges per-micro-batch evaluation results (scores) between workers through the event log.
 
     Attributes:
         cv: Guards the tables, and is notified when one of them changes.
@@ -306,15 +309,15 @@ class ScoreExchange:
         return self._bus.connected
 
     def table(self, evaluation: str) -> ScoreTable:
-        """Return the table of an evaluation, which is always the same object. Hold ``cv`` while you read it."""
+        """Return the table of per-micro-batch results of an evaluation. Hold ``cv`` while reading it."""
         return self._tables.setdefault(evaluation, ScoreTable())
 
     def last_seen(self, evaluation: str, worker: str) -> float:
-        """Return the monotonic time at which a worker's latest scores arrived, or 0 if none have."""
+        """Return the monotonic time at which a worker's latest evaluation results arrived, or 0 if none have."""
         return self._last_seen.get((evaluation, worker), 0.0)
 
     def post(self, part: EvaluationPart) -> None:
-        """Publish scores, or queue them while the broker is unavailable. They count once they are in the table."""
+        """Publish the evaluation results of some micro-batches, or queue them while the broker is unavailable."""
         self._bus.post(self._job, part)
 
     def finish(self, event: EvaluationFinished) -> None:
@@ -327,7 +330,7 @@ class ScoreExchange:
         self._bus.post(self._job, event, id=f"finished/{event.run}/{digest}")
 
     def discard_before(self, step: int) -> None:
-        """Discard the evaluations of states with fewer than ``step`` steps."""
+        """Discard the stored results of evaluations that ran before training step ``step``."""
         with self.cv:
             self._min_step = max(self._min_step, step)
             old = [e for e, at_step in self._steps.items() if at_step < self._min_step]
@@ -358,7 +361,12 @@ class ScoreExchange:
         try:
             scores = unpack(event.scores)
         except ValueError as error:
-            _log.error("scores skipped", evaluation=event.evaluation, worker=event.worker, reason=str(error))
+            _log.error(
+                "ignored invalid evaluation results",
+                evaluation=event.evaluation,
+                worker=event.worker,
+                reason=str(error),
+            )
             return
         differences = self.table(event.evaluation).add(event.worker, event.generation, scores)
         if differences and event.worker == self._worker:
@@ -367,7 +375,7 @@ class ScoreExchange:
     def _report_differences(self, part: EvaluationPart, differences: list[Difference]) -> None:
         first = differences[0]
         _log.error(
-            "another worker measured other values",
+            "a different worker computed different metrics for the same micro-batch",
             evaluation=part.evaluation,
             micro_batches=len(differences),
             worker=first.first,
@@ -402,7 +410,7 @@ class HangWatchdog:
     """Detects a hang in an evaluation after the last step.
 
     During training, the membership service detects a hung worker because the others wait for it in the next step. After
-    the last step the others exit, and the run would never end.
+    the last step the other workers exit, and the run would never end.
 
     Args:
         limit: The time in seconds that a micro-batch may take.

@@ -31,7 +31,7 @@ def split_evenly(missing: Sequence[int], members: Sequence[str]) -> dict[str, tu
 
 
 class WorkSplit:
-    """One worker's view of the remaining shares. A worker that is not in ``members`` only steals."""
+    """Chooses the micro-batches that a worker evaluates: first its own share, and then those of its peers."""
 
     def __init__(self, missing: Sequence[int], members: Sequence[str], worker: str) -> None:
         self._remaining = {m: collections.deque(share) for m, share in split_evenly(missing, members).items()}
@@ -41,7 +41,7 @@ class WorkSplit:
         self._others = [m for m in (*members[position:], *members[:position]) if m != worker]
 
     def next(self, done: Container[int], is_late: Callable[[str], bool]) -> int | None:
-        """Return the next micro-batch to score, or None if there is nothing to do at the moment.
+        """Return the next micro-batch for this worker to evaluate, or None if none is available at the moment.
 
         Args:
             done: The micro-batches that have a score.
@@ -60,7 +60,7 @@ class WorkSplit:
         return self._steal(self._remaining[victim[2]], victim[1], done) if victim is not None else None
 
     def _steal(self, share: collections.deque[int], distance: int, done: Container[int]) -> int:
-        """Remove and return an unscored micro-batch. Workers at different distances choose different ones."""
+        """Take an unevaluated micro-batch from a peer's share. ``distance`` keeps workers from taking the same one."""
         offset = len(share) - 1 - distance % max(1, len(share) - 1)
         while share[offset] in done:
             offset -= 1
@@ -78,7 +78,7 @@ def _drop_done(share: collections.deque[int], done: Container[int]) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Difference:
-    """A second score of a micro-batch that differs from the first."""
+    """Describes a micro-batch that was evaluated twice with different results."""
 
     number: int  # The index of the micro-batch.
     first: str  # The worker whose score counts.
@@ -86,7 +86,7 @@ class Difference:
 
 
 class ScoreTable(Container[int]):
-    """The scores of one evaluation, by micro-batch."""
+    """The metrics (scores) of each micro-batch in one distributed evaluation."""
 
     def __init__(self) -> None:
         self.invalidations = 0  # The number of calls of `invalidate_before`.
@@ -100,7 +100,7 @@ class ScoreTable(Container[int]):
         return number in self._scores
 
     def add(self, worker: str, generation: int, scores: Iterable[tuple[int, Sums]]) -> list[Difference]:
-        """Add a worker's scores, and return their differences from the scores that were already known."""
+        """Add a worker's evaluation results, and return those that differ from earlier results for a micro-batch."""
         differences = []
         for number, sums in scores:
             known = self._scores.get(number)
@@ -112,29 +112,29 @@ class ScoreTable(Container[int]):
         return differences
 
     def invalidate_before(self, generation: int) -> None:
-        """Remove the scores from before a generation, in which the run resumed from an older state."""
+        """Remove the evaluation results from before ``generation``, in which the run was rolled back."""
         self.invalidations += 1
         for number in [n for n, (_, measured) in self._sources.items() if measured < generation]:
             del self._scores[number], self._sources[number]
 
     def means(self, count: int) -> dict[str, float]:
-        """Return the means over the micro-batches 0 to ``count - 1``, all of which must have a score."""
+        """Return the mean of each metric over the first ``count`` micro-batches, which must all be evaluated."""
         return ordered_means(self._scores[number] for number in range(count))
 
 
 def difference(first: Sums, second: Sums) -> str:
-    """Describe the first bitwise difference between two scores, or return an empty string."""
+    """Describe the first bitwise difference between two sets of metrics, or return an empty string."""
     for name in sorted({*first, *second}):
         a, b = first.get(name), second.get(name)
         if a is None or b is None:
-            return f"{name} was measured only {'the second' if a is None else 'the first'} time"
+            return f"{name} was returned only the {'second' if a is None else 'first'} time"
         if struct.pack("<2d", *a) != struct.pack("<2d", *b):
-            return f"{name} is {a[0]!r} / {a[1]!r} there, {b[0]!r} / {b[1]!r} here"
+            return f"{name} is {a[0]!r} / {a[1]!r} in the first result, but {b[0]!r} / {b[1]!r} in the second"
     return ""
 
 
 def pack(measured: Mapping[int, Sums]) -> tuple[Scores, ...]:
-    """Convert scores to their wire format, which groups the micro-batches that have the same metrics."""
+    """Convert evaluation results to their wire format, which groups micro-batches that have the same metrics."""
     groups: dict[tuple[str, ...], list[int]] = {}
     for number in sorted(measured):
         groups.setdefault(tuple(sorted(measured[number])), []).append(number)
@@ -150,7 +150,7 @@ def pack(measured: Mapping[int, Sums]) -> tuple[Scores, ...]:
 
 
 def unpack(packed: Sequence[Scores]) -> list[tuple[int, Sums]]:
-    """Convert scores from their wire format.
+    """Convert per-micro-batch evaluation results from their wire format.
 
     Raises:
         ValueError: If the number of sums or weights does not match the number of metrics and micro-batches.
@@ -160,7 +160,10 @@ def unpack(packed: Sequence[Scores]) -> list[tuple[int, Sums]]:
         width = len(scores.names)
         pairs = list(zip(scores.sums, scores.weights, strict=True))
         if len(pairs) != width * len(scores.numbers):
-            raise ValueError(f"{len(pairs)} scores for {len(scores.numbers)} micro-batches of {width} metrics")
+            raise ValueError(
+                f"invalid evaluation results: got {len(pairs)} scores for {len(scores.numbers)} micro-batches of "
+                f"{width} metrics"
+            )
         for position, number in enumerate(scores.numbers):
             row = pairs[position * width : (position + 1) * width]
             unpacked.append((number, dict(zip(scores.names, row, strict=True))))

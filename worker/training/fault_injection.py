@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 import torch
 
-from reknit.events import ChaosAsked
+from reknit.events import ChaosRequested
 from reknit.runtime import log
 from reknit.worker.ring.tasks import Result
 from reknit.worker.state.tracked import Tracked
@@ -21,29 +21,29 @@ from reknit.worker.state.tracked import Tracked
 from .hooks import StepHook
 
 _MAX_DELAY = 0.002
-"""The maximum time in seconds from the start of a slot to a scheduled fault, so that it hits the forward pass."""
+"""The maximum delay in seconds from the start of a micro-batch to a bit flip, so that it hits the forward pass."""
 _log = log.get("chaos")
 _rng = random.SystemRandom()
-"""The global generator belongs to the script, and it is reseeded for each slot."""
+"""A separate random generator, because the global one belongs to the script and is reseeded per micro-batch."""
 
 
 class FaultInjector(StepHook):
-    """Injects the requested faults, either immediately or in the requested step."""
+    """Injects the bit flips that ``reknit chaos`` requests, either immediately or in the requested step."""
 
     def __init__(self, worker: str, tracked: Tracked, *, allowed: bool) -> None:
         self.injected: list[str] = []  # Descriptions of the flipped bits.
         self._worker = worker
         self._tracked = tracked
         self._allowed = allowed
-        self._pending: list[ChaosAsked] = []
+        self._pending: list[ChaosRequested] = []
         self._lock = threading.Lock()
 
-    def on_request(self, request: ChaosAsked) -> None:
-        """Handle a request for a fault. The bus thread calls this for the requests to all workers."""
+    def on_request(self, request: ChaosRequested) -> None:
+        """Inject or schedule a requested bit flip, unless the request is for another worker or is not allowed."""
         if request.worker != self._worker:
             return
         if not self._allowed:
-            _log.warning("refused: this job was not submitted with --allow-chaos", fault=request.fault)
+            _log.warning("fault injection rejected: the job was not started with --allow-chaos", fault=request.fault)
             return
         if request.at_step < 0 and request.target != "result":
             self._flip(request)
@@ -52,31 +52,31 @@ class FaultInjector(StepHook):
             self._pending.append(request)
 
     def before_slot(self, step: int) -> None:
-        """Start a timer for each fault in the weights or the optimizer state that is due."""
+        """Schedule the bit flips in the weights or the optimizer state that are due in this step."""
         if not self._pending:
             return
         for request in self._due(step, {"weights", "moments"}):
             threading.Timer(_rng.uniform(0.0, _MAX_DELAY), self._flip, (request,)).start()
 
     def before_apply(self, step: int, result: Result) -> None:
-        """Inject the faults in the reduced gradient that are due."""
+        """Flip the requested bits of the all-reduced gradient, if any such fault is due in this step."""
         if not self._pending:
             return
         for request in self._due(step, {"result"}):
             gradient = result.buffer[: result.shape.sections[0].gradients or None]
             self._record(request, "result", flip(gradient.data, request.bit))
 
-    def _due(self, step: int, targets: set[str]) -> list[ChaosAsked]:
+    def _due(self, step: int, targets: set[str]) -> list[ChaosRequested]:
         with self._lock:
             due = [a for a in self._pending if a.target in targets and a.at_step <= step]
             self._pending = [a for a in self._pending if a not in due]
         return due
 
-    def _flip(self, request: ChaosAsked) -> None:
+    def _flip(self, request: ChaosRequested) -> None:
         tensors = list(self._weights() if request.target == "weights" else self._moments())
         sizes = [8 * tensor.untyped_storage().nbytes() for _, tensor in tensors]
         if not sum(sizes):
-            _log.warning("nothing to flip", target=request.target)
+            _log.warning("fault injection skipped: the target has no bits to flip", target=request.target)
             return
         offset = request.bit % sum(sizes) if request.bit >= 0 else _rng.randrange(sum(sizes))
         for (name, tensor), size in zip(tensors, sizes, strict=True):
@@ -98,9 +98,9 @@ class FaultInjector(StepHook):
                     if isinstance(value, torch.Tensor) and value.dim() and value.device.type == "cpu":
                         yield f"{name}.state.{number}.{key}", value
 
-    def _record(self, request: ChaosAsked, name: str, bit: int) -> None:
+    def _record(self, request: ChaosRequested, name: str, bit: int) -> None:
         self.injected.append(f"{request.target}: bit {bit} of {name}")
-        _log.warning("a bit was flipped, as asked", target=request.target, where=name, bit=bit)
+        _log.warning("injected the requested bit flip", target=request.target, where=name, bit=bit)
 
 
 def flip(raw: memoryview, bit: int = -1) -> int:

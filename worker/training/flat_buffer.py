@@ -1,4 +1,4 @@
-"""Packs the gradients, module buffers and loss of a slot into the flat byte buffer that the ring reduces.
+"""Packs the gradients, module buffers and loss of a micro-batch slot into one flat buffer for the all-reduce.
 
 A flat buffer has up to three sections:
 
@@ -8,7 +8,7 @@ A flat buffer has up to three sections:
   contributed, the weighted sum of the losses, and the weight of that sum.
 * ``raw``: module buffers that cannot be summed. The result has the bytes of slot 0.
 
-See "Flat layout" in docs/design/ring-worker.md.
+See "The ordered all-reduce" in docs/design/ring-worker.md.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from .accumulation import GradientSum
 from .module_buffers import Cell, ModuleBuffers, as_real
 
 _CREATED_LATE_HINT = (
-    "a step before this worker joined has made it: make it before ring.steps, frozen if it is to be trained later"
+    "the parameter was created in a step before this worker joined; create it before ring.steps, and freeze it "
+    "until it is needed"
 )
 _LOSS_STATS_BYTES = 24
 """The size of the three loss statistics at the end of the ``f8`` section."""
@@ -43,7 +44,7 @@ _LOSS_STATS_BYTES = 24
 
 @dataclasses.dataclass(slots=True)
 class _Views:
-    """Typed views into one flat buffer."""
+    """Tensor views of the gradients, module buffers and statistics in one flat all-reduce buffer."""
 
     buffer: Buffer
     parameters: list[torch.Tensor]
@@ -57,7 +58,7 @@ class _Views:
 
 
 class StepSummary(msgspec.Struct, frozen=True):
-    """The loss statistics of a reduced step."""
+    """The mean loss and the total sample weight of a step, after the all-reduce."""
 
     loss: float | None  # The mean loss over the global batch, or None if the script reported no loss.
     # The total weight, usually in samples, of the slots that produced a loss or a gradient.
@@ -65,7 +66,7 @@ class StepSummary(msgspec.Struct, frozen=True):
 
 
 class FlatLayout:
-    """Maps the tracked modules to flat buffers and back.
+    """Copies the gradients and buffers of the tracked modules to and from flat all-reduce buffers.
 
     The layout follows the script, which can freeze parameters and replace layers. :meth:`update_layout` checks for such
     changes after each slot, and :meth:`adopt_layout` switches to the layout of a result that other workers computed.
@@ -139,7 +140,7 @@ class FlatLayout:
         self._grads = self._make_grads()
 
     def update_layout(self) -> bool:
-        """Update the layout after a slot's backward pass, and return whether its shape has changed.
+        """Update the flat buffer layout after a micro-batch's backward pass, and return whether it has changed.
 
         A parameter counts as trained if it requires a gradient after the slot, or if it received one during the slot.
         """
@@ -165,11 +166,11 @@ class FlatLayout:
 
     @property
     def is_current(self) -> bool:
-        """Whether exactly the parameters in the layout require a gradient."""
+        """Whether the flat buffer layout contains exactly the parameters that currently require a gradient."""
         return [p.requires_grad for _, p in self._trainable] == self._is_trained
 
     def adopt_layout(self, shape: Shape) -> bool:
-        """Switch to the layout of a result, and return whether it differs from the previous layout.
+        """Switch to the flat buffer layout of an all-reduce result, and return whether the layout has changed.
 
         Raises:
             StateError: If the result contains a tensor that this worker does not have.
@@ -184,7 +185,11 @@ class FlatLayout:
                 continue
             parameter = by_name.get(item.name)
             if parameter is None or (dtype_name(parameter.dtype), tuple(parameter.shape)) != (item.dtype, item.shape):
-                what = "which is not here" if parameter is None else f"here it is {_describe(parameter)}"
+                what = (
+                    "which this worker does not have"
+                    if parameter is None
+                    else f"but on this worker it is {_describe(parameter)}"
+                )
                 raise StateError(f"the run trains {item.name}, {item.description}, {what}", hint=_CREATED_LATE_HINT)
             trained.append((item.name, parameter))
         self.buffers.adopt([item for item in items if item.role != flat_layout.GRADIENT])
@@ -192,13 +197,14 @@ class FlatLayout:
         self._build_layout(trained[::-1])
         if shape.schema != self.shape.schema:
             raise StateError(
-                f"the run's modules differ: {flat_layout.schema_difference(self.shape.schema, shape.schema)}",
+                "this worker's modules differ from those of the run: "
+                f"{flat_layout.schema_difference(self.shape.schema, shape.schema)}",
                 hint=_CREATED_LATE_HINT,
             )
         return True
 
     def begin_slot(self) -> None:
-        """Clear the gradients and restore the committed module buffers before a slot's forward pass."""
+        """Clear the gradients, and reset the module buffers to their values at the start of the step."""
         self.drop_gradients()
         self._versions = [_torch_compat.tensor_version(parameter) for _, parameter in self._trainable]
         self.restore_buffers()
@@ -215,15 +221,15 @@ class FlatLayout:
             first = next(i for i, (a, b) in enumerate(zip(now, self._versions, strict=True)) if a != b)
             raise UsageError(
                 f"parameters were changed inside the loop over the micro-batches: {self._trainable[first][0]}",
-                hint="call optimizer.step(), and whatever else changes weights, after the loop: once a step",
+                hint="call optimizer.step() and make any other change to the weights after that loop, once per step",
             )
 
     def restore_buffers(self) -> None:
-        """Restore the committed values of the module buffers, from which every slot starts."""
+        """Reset the module buffers to their values at the start of the step, which every micro-batch starts from."""
         self.buffers.restore()
 
     def name_of(self, position: int) -> str:
-        """Return the name of the parameter at a position in the layout."""
+        """Return the name of the parameter at the given position in the flat buffer layout."""
         return self._trained[-1 - position][0]
 
     def gradients(self, buffer: Buffer) -> list[torch.Tensor]:
@@ -246,7 +252,7 @@ class FlatLayout:
         counts: float,
         copied: Sequence[bool] = (),
     ) -> None:
-        """Move the gradients, module buffers and loss of a slot into a flat buffer, and clear ``.grad``.
+        """Move the gradients, module buffers and loss of a micro-batch into a flat buffer, and clear ``.grad``.
 
         Args:
             out: The flat buffer to write.
@@ -339,7 +345,7 @@ class FlatLayout:
             torch.cuda.current_stream(device).synchronize()
 
     def _means(self, views: _Views) -> list[torch.Tensor]:
-        """Return, for each module buffer, the view that holds its mean. Buffers in ``raw`` have no mean."""
+        """Return a view of each module buffer's mean, or of its copied value if the buffer is not averaged."""
         at = {"f4": self._f4_gradients, "f8": self._f8_gradients}
         parts = {"f4": self._out4, "f8": self._out8}
         means = []
@@ -353,7 +359,7 @@ class FlatLayout:
         return means
 
     def commit_buffers(self) -> None:
-        """Make the current values of the module buffers the ones from which every slot starts."""
+        """Save the current values of the module buffers as the values that every micro-batch starts from."""
         self.buffers.commit()
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)
@@ -399,7 +405,7 @@ class FlatLayout:
         return views
 
     def _split(self, f4: torch.Tensor, f8: torch.Tensor) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """Split the values of both sections into gradients and module buffers, and omit empty parts."""
+        """Split the fp32 and fp64 values of a flat buffer into gradients and module buffers, omitting empty slices."""
         parts = (f4, self._f4_gradients), (f8, self._f8_gradients)
         gradients = [values[:end] for values, end in parts if end]
         return gradients, [values[end:] for values, end in parts if len(values) > end]
@@ -437,7 +443,7 @@ def _describe(parameter: torch.Tensor) -> str:
 
 
 def _gradient_cell(dtype: torch.dtype, numel: int) -> Cell:
-    """Return the section and the length of a gradient in the flat buffer."""
+    """Return the dtype section of the flat buffer that holds a gradient, and the gradient's length in it."""
     if dtype in (torch.float32, torch.bfloat16, torch.float16):
         return "f4", numel
     if dtype == torch.float64:

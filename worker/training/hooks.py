@@ -25,25 +25,25 @@ class StepHook:
     """Base class of the observers of the step loop. The training thread calls the methods in this order."""
 
     def before_step(self, step: int, /) -> None:
-        """Called before the script receives a step."""
+        """Called before ``ring.steps`` yields a step to the training script."""
 
     def before_micro_batches(self, step: int, /) -> None:
-        """Called when the script starts to iterate over the step."""
+        """Called when the training script starts to iterate over the micro-batches of a step."""
 
     def before_slot(self, step: int, /) -> None:
-        """Called before the script receives the micro-batch of one of this worker's own slots."""
+        """Called before the script receives a micro-batch that is assigned to this worker."""
 
     def after_backward(self, step: int, /) -> None:
         """Called at the end of ``Step.backward``."""
 
     def after_slot(self) -> None:
-        """Called when the script has finished that micro-batch."""
+        """Called when the script has finished a micro-batch that is assigned to this worker."""
 
     def before_apply(self, step: int, result: Result, /) -> None:
-        """Called before the result of an all-reduce is written to ``.grad``, once per round."""
+        """Called before each all-reduce result is written to ``.grad``."""
 
     def after_apply(self, committed: Committed, summary: StepSummary, /) -> None:
-        """Called after the result was written, once per round."""
+        """Called after each all-reduce result has been written to ``.grad``."""
 
     def after_micro_batches(self, step: Step, summary: StepSummary, /) -> None:
         """Called when the step is complete, before the script steps its optimizer."""
@@ -56,7 +56,7 @@ class StepHook:
 
 
 class NonFiniteReporter(StepHook):
-    """Publishes the samples that caused a NaN or an Inf. Only the owner of slot 0 does so, at a limited rate."""
+    """Publishes the IDs of samples that caused NaN or Inf. Only the first active worker does so, at a limited rate."""
 
     def __init__(self, driver: RingDriver) -> None:
         self._driver = driver
@@ -64,7 +64,7 @@ class NonFiniteReporter(StepHook):
         self._published_at = float("-inf")
 
     def after_apply(self, committed: Committed, summary: StepSummary) -> None:
-        """Publish an event if a slot of the step was not finite."""
+        """Publish a ``StepNotFinite`` event if a micro-batch of the step had a NaN or Inf loss or gradient."""
         if not committed.settled.nonfinite:
             self._published_at, self._unreported_steps = float("-inf"), 0
             return
@@ -91,16 +91,16 @@ class NonFiniteReporter(StepHook):
 
 
 class SampleOrderReporter(StepHook):
-    """Records each epoch's sample order in the ledger if a custom sampler drew it, since it cannot be recomputed."""
+    """Records a digest of each epoch's sample order in the sample ledger, if a custom sampler drew the order."""
 
     def __init__(self, driver: RingDriver, batches: Batches, ledger: LedgerQueue) -> None:
         self._driver, self._batches, self._ledger = driver, batches, ledger
         self._reported = (-1, 0)
 
     def before_step(self, step: int) -> None:
-        """Attach a new order to the step's ledger record."""
+        """Attach the custom sampler's order to the step's sample ledger record, unless it is already recorded."""
         drawn = self._batches.drawn(step)
-        epoch = self._batches.course.epoch_of(step)
+        epoch = self._batches.schedule.epoch_of(step)
         if drawn is None or (epoch, drawn.digest) == self._reported:
             return
         self._reported = epoch, drawn.digest

@@ -7,13 +7,13 @@ import os
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
-    ChaosAsked,
+    ChaosRequested,
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRequested,
-    JobDoubted,
     JobFinished,
-    JobStopAsked,
+    JobStopRequested,
+    JobUnverified,
     Member,
     ShardsPlanned,
     WorkerRefused,
@@ -37,7 +37,7 @@ _SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job")
 
 
 class JobEventListener:
-    """Dispatches the job's events on the bus thread.
+    """Receives the job's events on the bus thread, and dispatches them to this worker's components.
 
     Attributes:
         generation: The generation of the latest running membership.
@@ -55,14 +55,14 @@ class JobEventListener:
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The workers of the latest running membership in ring order, without those that the ring bypasses."""
+        """The IDs of the current workers in ring order, excluding failed workers that the ring bypasses."""
         driver = self._driver
         if driver.state.bypassed and driver.state.generation == self.generation:
             return tuple(worker for worker in self._members if worker not in driver.state.bypassed)
         return self._members
 
     def on_event(self, received: Received) -> None:
-        """Handle an event of the job."""
+        """Dispatch an event from the job's event log to the ring protocol, the checkpointer or the fault injector."""
         event, driver = received.event, self._driver
         match event:
             case WorldChanged(mode="ring"):
@@ -71,17 +71,17 @@ class JobEventListener:
                 driver.send(ev.PlanReceived(Plan(event.generation, event.version, event.ranges)))
             case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
                 self._on_checkpoint_event(event, received.trace)
-            case JobStopAsked():
+            case JobStopRequested():
                 # The request is for this run, because the subscription started when this worker did.
                 driver.send(ev.StopRequested(bool(driver.context.checkpoint_dir) and not event.at_once))
             case WorkerRefused() if (event.worker, event.incarnation) == (driver.worker, driver.state.incarnation):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
-            case ChaosAsked():
+            case ChaosRequested():
                 self._faults.on_request(event)
-            case JobDoubted():
-                self._on_doubt(event)
+            case JobUnverified():
+                self._on_unverified(event)
             case JobFinished() if event.run == driver.context.run and event.outcome != "completed":
-                driver.send(ev.RunEnded(f"the run is over: {event.outcome}"))
+                driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
             case _:
                 pass
 
@@ -102,12 +102,14 @@ class JobEventListener:
         self._checkpointer.on_event(event)
         driver.send(ev.CheckpointEventReceived(event))
 
-    def _on_doubt(self, event: JobDoubted) -> None:
-        """Fail if this worker has a step that a single worker committed and for which a peer had other weights."""
+    def _on_unverified(self, event: JobUnverified) -> None:
+        """Fail this worker if its state includes a step for which a peer has reported different weights."""
         driver = self._driver
         if event.run == driver.context.run and event.worker != driver.worker and driver.state.step > event.step:
-            hint = "nothing tells which of two is right: the run goes back to its last checkpoint"
-            driver.send(ev.Failed(Diverged(f"{event.worker} says: {event.reason}", hint=hint)))
+            hint = (
+                "two workers have no majority to decide which is correct, so the run resumes from its latest checkpoint"
+            )
+            driver.send(ev.Failed(Diverged(f"{event.worker} reported: {event.reason}", hint=hint)))
 
 
 class JobClient:
@@ -144,7 +146,7 @@ class JobClient:
             member = Member(
                 worker=context.worker, incarnation=context.incarnation, node=context.node, pid=os.getpid(), address=""
             )
-            reason = "no launcher: a world of one"
+            reason = "single process without a launcher"
             self._ring_thread.on_world(
                 WorldChanged(generation=1, run=context.run, status="running", members=(member,), reason=reason)
             )
@@ -171,7 +173,7 @@ class JobClient:
         return self._events.generation
 
     def print_on_main_process(self, text: str) -> None:
-        """Print a notice that is the same on all workers."""
+        """Print a notice on the main process only, so that it is not repeated by every worker."""
         if self.members[:1] == (self.context.worker,):
             print_notice(text)
 
@@ -185,15 +187,15 @@ class JobClient:
         self._driver.send(ev.LeaveRequested(reason))
 
     def wait_until_released(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds for a membership without this worker."""
+        """Wait up to ``timeout`` seconds until the job has removed this leaving worker from its membership."""
         state = self._driver.state
         self._driver.wait_until(lambda: state.exit_reason or state.closed, timeout)
 
     def flush(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds until pending data is sent to the peers and the ledger is stored."""
+        """Wait up to ``timeout`` seconds until pending data is sent to peers and the sample ledger is stored."""
         self._ring_thread.hand_over(timeout)
 
     def _send_heartbeat(self) -> None:
         self._heartbeat_ticks += 1
-        if self.bus is not None and self._heartbeat_ticks % heartbeats.one_in(len(self.members)) == 0:
-            self.bus.beat(self.context.job, self._meter.heartbeat())
+        if self.bus is not None and self._heartbeat_ticks % heartbeats.heartbeat_stride(len(self.members)) == 0:
+            self.bus.send_heartbeat(self.context.job, self._meter.heartbeat())

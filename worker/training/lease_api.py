@@ -23,7 +23,7 @@ from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.bus.follow import Follow
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import Grant, LeaseGranted, ResultsGiven, ShardResult, ShardsReported, WorkerLeasing
+from reknit.events import Grant, LeaseGranted, ResultsPublished, ShardResult, ShardsReported, WorkerLeasing
 from reknit.events.subjects import valid_name
 from reknit.leases.state import READ, results_of
 from reknit.runtime.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
@@ -39,11 +39,11 @@ _MAX_RESULT_BYTES = 4 * 1024 * 1024  # A result is stored in the event log.
 _RESULTS_TIMEOUT = 600.0  # In seconds.
 _MAX_COMPARED_ROWS = 1024  # The rows are sampled, because an array can be a mapped file that is larger than memory.
 _PLAIN_TYPES = (str, int, float, bytes, PurePath)
-"""The types of items that the workers compare by value."""
+"""The item types that are compared by value to check that all workers have the same data source."""
 
 
 class Shard(list[Any]):
-    """A list of items from the source, which one worker processes.
+    """A list of items from a data source, which :func:`lease` assigns to one worker for processing.
 
     Attributes:
         number: The index of the shard in the whole lease, in the order in which shards are distributed.
@@ -67,8 +67,10 @@ class Shard(list[Any]):
     def __setattr__(self, name: str, value: Any) -> None:
         if self.closed and name in {"result", "failure"}:
             raise UsageError(
-                f"shard {self.number} counts as done since the next one was asked for, and its {name} comes too late",
-                hint="finish each shard in the loop: no list(lease), and a pool only for the items of one shard",
+                f"cannot set the {name} of shard {self.number}: the shard was completed when the next one was "
+                "requested",
+                hint="finish each shard inside the loop; do not call list(lease), and use a pool only for the items "
+                "of one shard",
             )
         super().__setattr__(name, value)
 
@@ -78,7 +80,7 @@ class Shard(list[Any]):
 
 
 class Lease:
-    """The shards of a source. Create it with :func:`lease`, and iterate over it once."""
+    """An iterable over the shards of a data source that this worker processes. Create it with :func:`lease`."""
 
     def __init__(
         self,
@@ -93,7 +95,7 @@ class Lease:
         self.name = valid_name(name, "lease")
         _check_source(name, source)
         if min(size, epochs, tries) < 1:
-            raise UsageError(f"lease {name!r}: size, epochs and tries are at least 1")
+            raise UsageError(f"lease {name!r}: size, epochs and tries must be at least 1")
         self._source, self._size, self._epochs, self._tries = source, size, epochs, tries
         self._count = -(-len(source) // size)
         self._order: Sequence[int] = range(self._count)  # The positions of the shards in the source, by priority.
@@ -141,7 +143,7 @@ class Lease:
             results, settled = results_of(log, self.name)
         if settled < len(self):
             message = f"{len(self) - settled} shards of lease {self.name!r} are not done yet"
-            raise UsageError(message, hint="ask after the loop over them")
+            raise UsageError(message, hint="read the results after the loop over the shards")
         values = {number: _codec().from_bytes(data) for number, data in results.items()}
         ranks = sorted(range(self._count), key=self._order.__getitem__)
         return [values.get(epoch * self._count + rank) for epoch in range(self._epochs) for rank in ranks]
@@ -149,12 +151,12 @@ class Lease:
     def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
         session = _session(context)
         if self.name in _open_leases:
-            raise StateError(f"this process goes through lease {self.name!r} already")
+            raise StateError(f"this process is already iterating over lease {self.name!r}")
         key = (context.job, context.run, self.name)
         if key in _finished_leases:
             raise UsageError(
-                f"this process has gone through lease {self.name!r}, and each name is done once a run",
-                hint=f"give each pass a name of its own: reknit.lease(f'{self.name}-{{epoch}}', …)",
+                f"this process has already iterated over lease {self.name!r}, and a name can be used only once per run",
+                hint=f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)",
             )
         if context.sources:  # Workers that start later must run the same sources.
             packages_to_preload.keep_with_script(context.sources)
@@ -202,7 +204,7 @@ class Lease:
                 self._local_results[shard.number] = result
             self._settled.add(shard.number)
         failed = {number: reasons[-1] for number, reasons in failures.items() if len(reasons) >= self._tries}
-        _raise_if_failed(self.name, failed, len(failed), "catch ShardsFailed to go on without them")
+        _raise_if_failed(self.name, failed, len(failed), "catch ShardsFailed to continue without the failed shards")
 
     def _items(self, position: int) -> list[Any]:
         return [self._source[i] for i in self._indices(position)]
@@ -276,19 +278,21 @@ def _session(context: WorkerContext) -> current_session.ActiveSession:
 
 
 def _check_source(name: str, source: Any) -> None:
-    hint = "give a list: sorted(folder.glob('*.txt')), list(dataset)"
+    hint = "pass a list, such as sorted(directory.glob('*.txt')) or list(dataset)"
     if isinstance(source, str | bytes | PurePath):
-        raise UsageError(f"the source of lease {name!r} is one {type(source).__name__}, not a list of them", hint=hint)
+        raise UsageError(
+            f"the source of lease {name!r} must be a sequence of items, got a single {type(source).__name__}", hint=hint
+        )
     indexed = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if not indexed or isinstance(source, Mapping) or hasattr(source, "iloc"):
         kind = type(source).__name__
-        raise UsageError(f"the source of lease {name!r} is a {kind}, which is not indexed by 0, 1, 2, …", hint=hint)
+        raise UsageError(f"the source of lease {name!r} must support integer indices, got a {kind}", hint=hint)
     if not len(source):
-        raise UsageError(f"the source of lease {name!r} is empty: there is nothing to do", hint="is the path right?")
+        raise UsageError(f"the source of lease {name!r} is empty", hint="check the path of the data")
 
 
 def _digest(source: Any, order: Sequence[int]) -> str:
-    """Return a digest of the items, if they are comparable, and of a custom shard order. It is empty without both."""
+    """Return a digest of a data source's items and custom shard order, or "" if neither can be compared."""
     if _is_array(source) or (isinstance(source, list | tuple) and _is_array(source[0])):
         content = importlib.import_module("reknit.worker.data.content_digest")  # See `_codec`.
         source = [content.digest(source[i]) for i in range(0, len(source), -(-len(source) // _MAX_COMPARED_ROWS))]
@@ -324,9 +328,9 @@ def _result(shard: Shard) -> bytes | None:
     data: bytes = _codec().to_bytes(shard.result, f"the result of shard {shard.number}")
     if len(data) > _MAX_RESULT_BYTES:
         raise StateError(
-            f"the result of shard {shard.number} has {len(data) / 2**20:.1f} MiB, "
-            f"of {_MAX_RESULT_BYTES // 2**20} at most",
-            hint="write it to a file and let its path be the result, or make the shards smaller",
+            f"the result of shard {shard.number} is {len(data) / 2**20:.1f} MiB, but the limit is "
+            f"{_MAX_RESULT_BYTES // 2**20} MiB",
+            hint="write the result to a file and return its path, or use smaller shards",
         )
     return data
 
@@ -339,7 +343,7 @@ _MAX_LISTED_SHARDS = 5
 
 
 class _LeaseClient:
-    """Requests and reports the shards of one lease. The script's thread takes shards, and the bus thread adds them.
+    """Requests the shards of one lease from the shards service, and reports their progress and results.
 
     Args:
         session: The session, which has the connection to the broker.
@@ -364,7 +368,7 @@ class _LeaseClient:
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
 
     def _subscribe(self) -> Follow:
-        """Subscribe to grants, and retry while the broker is unavailable."""
+        """Subscribe to the events that assign shards to workers, retrying while the broker is unavailable."""
         deadline = time.monotonic() + BROKER_TIMEOUT
         while True:
             try:
@@ -411,7 +415,7 @@ class _LeaseClient:
             self._publish(self._queue.report(time.monotonic(), flush=batch_is_full))
 
     def close(self) -> None:
-        """End the iteration. The unfinished shards are returned shortly afterwards."""
+        """End the iteration over the lease. Unfinished shards are released to other workers shortly afterwards."""
         self._session.open_leases -= 1
         self._session.return_shards = self.leave
         with self._cv:
@@ -425,7 +429,7 @@ class _LeaseClient:
             self._bus.call(lambda bus: bus.flush(_FLUSH_TIMEOUT), _FLUSH_TIMEOUT)
 
     def leave(self) -> None:
-        """Return the unfinished shards. Further calls do nothing."""
+        """Release this worker's unfinished shards, so that other workers can process them. This is idempotent."""
         with self._cv:
             if not self._left:
                 self._left = True
@@ -439,12 +443,12 @@ class _LeaseClient:
         sender = {"run": context.run, "lease": lease, "worker": context.worker, "incarnation": context.incarnation}
         results, self._results = tuple(self._results), []
         if results:
-            self._bus.post(context.job, ResultsGiven(results=results, **sender))  # type: ignore[arg-type]
+            self._bus.post(context.job, ResultsPublished(results=results, **sender))  # type: ignore[arg-type]
         event = ShardsReported(results=len(results), left=left, **sender, **msgspec.structs.asdict(report))  # type: ignore[arg-type]
         self._bus.post(context.job, event)
 
     def _tick(self) -> None:
-        """Report progress during a long shard, and return the shards after the iteration has ended.
+        """Periodically report progress on leased shards, and release unfinished ones after the iteration ends.
 
         The shards are returned after a delay. If the script has raised an exception, its failure report must arrive
         first, so that the failure is attributed to the shard.
@@ -474,16 +478,19 @@ class _LeaseClient:
 
 
 def _check_final_grant(last: Grant) -> None:
-    """Raise an error unless the lease ended successfully."""
+    """Raise an error if the lease was rejected or if any of its shards exceeded the retry limit."""
     if last.refused:
         raise UsageError(
-            f"lease {last.lease!r} was opened with another source: {last.refused}",
-            hint="give each source a name of its own; sort what comes in any order, as files of a folder do",
+            f"lease {last.lease!r} was opened with a different source: {last.refused}",
+            hint="use a different lease name for each source, and sort sources whose order can vary, such as "
+            "directory listings",
         )
-    _raise_if_failed(last.lease, {failed.number: failed.reason for failed in last.failed}, last.set_aside)
+    _raise_if_failed(last.lease, {failed.number: failed.reason for failed in last.failed}, last.failed_count)
 
 
-_RETRY_HINT = "the same command with its --job tries only those again; `reknit shards show` lists them"
+_RETRY_HINT = (
+    "run the same command with the same --job to retry only the failed shards; `reknit shards show` lists them"
+)
 
 
 def _raise_if_failed(lease: str, failed: Mapping[int, str], count: int, hint: str = _RETRY_HINT) -> None:
@@ -491,7 +498,7 @@ def _raise_if_failed(lease: str, failed: Mapping[int, str], count: int, hint: st
     if count:
         named = [f"shard {number}: {why}" for number, why in failed.items()][:_MAX_LISTED_SHARDS]
         raise ShardsFailed(
-            f"{counted(count, 'shard')} of lease {lease!r} failed too often, all others are done: "
+            f"{counted(count, 'shard')} of lease {lease!r} exceeded the retry limit; all other shards are done: "
             + "; ".join([*named, "…"] if count > len(named) else named),
             hint=hint,
         )
@@ -511,12 +518,12 @@ class LeaseSession:
         self.bus.start(timeout=BROKER_TIMEOUT)
 
     def report_failure(self, error: BaseException) -> None:
-        """Publish that the script raised an exception."""
+        """Publish an event that reports an exception raised by the script."""
         context = self.context
         self.bus.post(context.job, failure(error, worker=context.worker, incarnation=context.incarnation))
 
     def drain(self, reason: str) -> None:
-        """Leave after the current shard. This can be called from a signal handler."""
-        self.leave_reason = reason or "asked to leave"
+        """Make this worker leave the job after its current shard. This can be called from a signal handler."""
+        self.leave_reason = reason or "the worker was drained"
         if not self.open_leases:
             raise Left(self.leave_reason)

@@ -19,7 +19,7 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import StateError
 from reknit.worker.collective.step_agreement import Committed
-from reknit.worker.process.cpu_priority import stand_back
+from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import Sealed
 from reknit.worker.state import memory_file, serialization
 from reknit.worker.state.memory_file import MemoryFile
@@ -35,7 +35,7 @@ _log = log.get("checkpoint")
 
 
 class MemorySnapshots:
-    """Takes memory snapshots and loads the latest one. Only the training thread calls its methods.
+    """Saves snapshots of the training state in the node's memory, and loads the latest one after a restart.
 
     Args:
         context: This worker's configuration.
@@ -69,23 +69,23 @@ class MemorySnapshots:
         self._started_at, cpu_start = time.monotonic(), time.thread_time()
         try:
             future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
-        except StateError:  # The state is not serializable, which `Inspection` reports.
+        except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
             self._files = ()
             return
         self._pending = step, future, self._export_script()
         self._stall = time.thread_time() - cpu_start
 
     def wait(self) -> None:
-        """Wait until the state is copied. The weights can be modified afterwards."""
+        """Wait until the training state is copied to the in-memory snapshot, so that the weights can be modified."""
         self._snapshotter.wait()
 
     def is_pending(self, step: int) -> bool:
-        """Return whether a snapshot of the state before ``step`` was started and is not sealed yet."""
+        """Return whether a snapshot of the state before ``step`` was started but is not yet marked as valid."""
         copy = self._pending
         return copy is not None and copy[0] == step
 
     def committed(self, step: int, check: Callable[[Snapshot], str] = lambda _: "") -> None:
-        """Seal the snapshot of the state before ``step``, which has just been committed.
+        """Verify the snapshot taken before the committed ``step`` in the background, and mark it as valid.
 
         Args:
             step: The committed step.
@@ -108,25 +108,25 @@ class MemorySnapshots:
             for file in self._files:
                 file.clear()
 
-    def newest(self) -> Sealed | None:
-        """Return the description of this run's latest snapshot on this node, if there is one."""
-        file = memory_file.newest(self._files)
+    def latest(self) -> Sealed | None:
+        """Return the metadata of this run's latest in-memory snapshot on this node, or None if there is none."""
+        file = memory_file.latest(self._files)
         sealed = file.sealed() if file is not None else None
         return sealed if sealed is not None and sealed.run == self._run else None
 
     def load(self) -> tuple[Sealed, bytes, bytes]:
-        """Load the latest snapshot, and return its description, its ``ScriptState`` and its ledger records.
+        """Load the latest in-memory snapshot, and return its metadata, ``ScriptState`` and sample ledger records.
 
         Raises:
             LookupError: If there is no usable snapshot. The tracked objects are then unchanged.
             StateError: If the snapshot does not match the tracked objects.
         """
-        file = memory_file.newest(self._files)
+        file = memory_file.latest(self._files)
         # The worker that takes snapshots holds the lock permanently. Acquiring it again would release it afterwards.
         lock = contextlib.nullcontext(True) if self._preparing is not None else memory_file.unchanged(self._files)
         with lock as is_locked:
             if file is None or not is_locked:
-                raise LookupError("the copy in the node's memory is being replaced")
+                raise LookupError("the snapshot in the node's memory is being replaced")
             try:
                 sealed, memory, rest = file.read()
             except (StateError, OSError) as error:
@@ -134,7 +134,9 @@ class MemorySnapshots:
             encoded, script, ledger = msgpack_codec.unpack(rest)
             layout = Layout.decode(encoded)
             if not weights_are_finite(layout, memory, {name for name, _ in self._tracked.parameters()}):
-                raise LookupError(f"weights in the copy of step {sealed.step} in the node's memory are NaN or Inf")
+                raise LookupError(
+                    f"the snapshot of step {sealed.step} in the node's memory contains NaN or Inf weights"
+                )
             try:
                 serialization.load(self._tracked, layout, memory)
             except StateError:  # The next worker then resumes from a checkpoint.
@@ -154,7 +156,7 @@ class MemorySnapshots:
         return not self._preparing.is_alive() and bool(self._files)
 
     def _prepare(self, size: int) -> None:
-        stand_back()
+        lower_thread_priority()
         try:
             for file in self._files:
                 file.prepare(size)
@@ -162,16 +164,16 @@ class MemorySnapshots:
             self._disable(error)
 
     def _older_file(self) -> MemoryFile:
-        """Return the file that does not hold the latest snapshot."""
-        self._target = next(file for file in self._files if file is not memory_file.newest(self._files))
+        """Return the in-memory file to overwrite with the next snapshot, which is not the one with the latest."""
+        self._target = next(file for file in self._files if file is not memory_file.latest(self._files))
         return self._target
 
     def _seal(self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]) -> None:
-        stand_back()
+        lower_thread_priority()
         try:
             snapshot = copying.result()
             if problem := check(snapshot):
-                _log.debug("a copy in the node's memory is left out", step=snapshot.step, reason=problem)
+                _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
             cpu_start = time.thread_time()
             ledger = self._export_ledger()  # This can serialize hundreds of records while it holds the GIL.
             self._stall += time.thread_time() - cpu_start
@@ -193,5 +195,5 @@ class MemorySnapshots:
             self._disable(error)
 
     def _disable(self, error: Exception) -> None:
-        _log.warning("no copies of the state in the node's memory", reason=str(error))
+        _log.warning("in-memory snapshots are disabled", reason=str(error))
         self._files = ()

@@ -37,18 +37,19 @@ _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 _DOUBLES = (torch.float64, torch.int64, torch.int32, torch.int16)
 _SMALL = (torch.bool, torch.uint8, torch.int8)
 _ROW_WISE_THRESHOLD = 1 << 16
-"""Larger buffers count their writers per row, because a count per element would double their size."""
+"""For module buffers with more elements than this, updates are counted per row to save memory."""
 _MAX_EXACT_INTEGER = 2**50
 """The largest integer for which the fp64 mean of equal values is exact."""
 CHANGED_FORM = 4096.0
-"""The count that a slot reports if a buffer's shape or dtype changed. A step has fewer slots than this."""
+"""The marker that a micro-batch reports if it changed a buffer's shape or dtype. It exceeds any real count."""
 
 Cell = tuple[str, int]
-"""The section and the length of a part of the flat buffer. The length is in elements, or in bytes for ``raw``."""
+"""A slice of the flat buffer, as its dtype section and its length (in elements, or in bytes for ``raw``)."""
 Form = tuple[torch.dtype, tuple[int, ...]]
 _HINT = (
-    "register it with persistent=False if it is a cache; else say how the micro-batches' values become one: "
-    'ring.merge("{}", "last"), or "sum", "min", "max", or a function; see docs/script.md, State'
+    "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine its values: "
+    'ring.merge("{}", "last"), '
+    'or "sum", "min", "max", or a function; see docs/how-to/ring-recipes.md'
 )
 
 
@@ -60,14 +61,14 @@ class UndeclaredBufferError(UnsupportedInRingMode):
             f"the buffer {name} changes in the forward pass, and the script has not declared how to combine the values "
             "of a step's micro-batches",
             hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function '
-            "for a queue (see docs/script.md, Buffers). With a Trainer, use restart mode",
+            "for a queue (see docs/how-to/ring-recipes.md). With a Trainer, use restart mode",
         )
         self.name = name
 
 
 @dataclasses.dataclass(slots=True)
 class BufferEntry:
-    """A module buffer in the flat layout."""
+    """Describes a module buffer, where it is stored in the flat all-reduce buffer, and how its values are combined."""
 
     name: str
     module: torch.nn.Module
@@ -83,12 +84,12 @@ class BufferEntry:
 
     @property
     def current(self) -> torch.Tensor | None:
-        """The module's current tensor. The forward pass may have assigned a new one to the attribute."""
+        """The tensor that the module currently holds for this buffer, which the forward pass may have replaced."""
         tensor = _torch_compat.own_buffers(self.module).get(self.attribute)
         return tensor.detach() if tensor is not None and (tensor.requires_grad or tensor.is_inference()) else tensor
 
     def restore(self) -> None:
-        """Restore the committed value."""
+        """Reset this module buffer to the value that it had at the start of the step."""
         current, previous = self.current, self.committed
         if (
             current is not None
@@ -101,7 +102,7 @@ class BufferEntry:
             _torch_compat.own_buffers(self.module)[self.attribute] = None if previous is None else previous.clone()
 
     def view(self, cells: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Reshape the buffer's cells of a flat buffer."""
+        """Return views of this module buffer's slices of the flat all-reduce buffer, reshaped for the buffer."""
         dtype, shape = self.form
         first, *rest = cells
         if self.how == "first":
@@ -114,7 +115,7 @@ class BufferEntry:
 
     @property
     def item(self) -> TensorSpec:
-        """The description of the buffer in the schema that the workers compare."""
+        """The name, dtype, shape and reduction strategy of this module buffer, which must match on all workers."""
         return TensorSpec(self.name, dtype_name(self.form[0]), self.form[1], self.how)
 
 
@@ -130,7 +131,7 @@ class ModuleBuffers:
         self.rebuild(first=True)
 
     def rebuild(self, *, first: bool = False, in_step: bool = False) -> None:
-        """Collect the buffers again, with their current shapes and dtypes.
+        """Rescan the tracked modules for buffers, and record their current shapes and dtypes.
 
         Args:
             first: Whether the first step has not started yet.
@@ -160,10 +161,10 @@ class ModuleBuffers:
             form = _form(tensor if committed is None or not transient else committed)
             if committed is not None and committed.numel() and form[1] != tuple(committed.shape):
                 raise UnsupportedInRingMode(
-                    f"{place.name} gets another size in forward, {tuple(committed.shape)} and then {form[1]}: "
-                    "no one value comes of what the micro-batches leave in it",
-                    hint="register it with persistent=False if it is a cache; else give it its last size at the start, "
-                    "and write by place",
+                    f"{place.name} changes its shape in the forward pass from {tuple(committed.shape)} to "
+                    f"{form[1]}, so its values from different micro-batches cannot be combined",
+                    hint="if the buffer is a cache, register it with persistent=False; otherwise allocate its final "
+                    "size at the start and update it in place",
                 )
             self.entries.append(self._make_entry(place.name, place.module, place.attribute, form, committed))
         self._buffer_counts = self._count()
@@ -172,7 +173,7 @@ class ModuleBuffers:
         return self._tracked.buffer_count(), len(self._tracked.caches)
 
     def adopt(self, items: Sequence[TensorSpec]) -> None:
-        """Switch to the buffers that a result contains, in the result's order.
+        """Switch to the set and order of module buffers that an all-reduce result contains.
 
         Raises:
             StateError: If a buffer does not belong to any tracked module.
@@ -210,19 +211,19 @@ class ModuleBuffers:
 
     @property
     def committed(self) -> list[tuple[str, torch.Tensor]]:
-        """The names and values from which every slot of the current step starts."""
+        """The name of each module buffer and its value at the start of the step, which every micro-batch sees."""
         return [(entry.name, entry.committed) for entry in self.entries if entry.committed is not None]
 
     @property
     def outdated(self) -> bool:
-        """Whether the layout no longer matches the modules' buffers."""
+        """Whether module buffers were added or removed, or changed their shape or dtype, since the last rebuild."""
         return self._buffer_counts != self._count() or any(
             not entry.transient and ((current := entry.current) is None or _form(current) != entry.form)
             for entry in self.entries
         )
 
     def commit(self) -> None:
-        """Make the current values the committed ones."""
+        """Save the current values of the module buffers as the values that every micro-batch starts from."""
         fitting = [
             current if (current := entry.current) is not None and _form(current) == entry.form else None
             for entry in self.entries
@@ -235,19 +236,20 @@ class ModuleBuffers:
                 entry.committed = current.clone()
 
     def restore(self) -> None:
-        """Restore the committed values."""
+        """Reset all module buffers to the values that they had at the start of the step."""
         for entry in self.entries:
             entry.restore()
 
     def write(self, views: Sequence[Sequence[torch.Tensor]], *, blocking: bool) -> list[float]:
-        """Write the values that the caller then weights by the slot's number of samples.
+        """Copy the module buffers into the flat all-reduce buffer after a micro-batch, without weighting them.
 
         Args:
-            views: For each buffer, its cells in the flat buffer.
+            views: For each module buffer, its slices of the flat buffer.
             blocking: Whether copies from a device must finish before this method returns.
 
         Returns:
-            For each buffer, 0 if the slot left it unchanged, 1 if it changed its value, or ``CHANGED_FORM``.
+            For each module buffer, 0 if the micro-batch left it unchanged, 1 if it changed its value, or
+            ``CHANGED_FORM`` if it changed its shape or dtype.
         """
         counts = []
         for entry, cells in zip(self.entries, views, strict=True):
@@ -268,7 +270,7 @@ class ModuleBuffers:
         return counts
 
     def write_merged(self, views: Sequence[Sequence[torch.Tensor]], slot: int) -> None:
-        """Write the unweighted values of the buffers that have a merge function."""
+        """Copy the module buffers that have a ``ring.merge`` function into this micro-batch's all-reduce buffer."""
         for entry, cells in zip(self.entries, views, strict=True):
             if entry.how == "merged" and (current := entry.current) is not None:
                 cells[0].zero_()
@@ -277,13 +279,13 @@ class ModuleBuffers:
     def apply(
         self, means: Sequence[torch.Tensor], views: Sequence[Sequence[torch.Tensor]], counts: Sequence[float], used: int
     ) -> None:
-        """Set the buffers to the combined values of a reduced step, and commit them.
+        """Set the module buffers to their combined values after the all-reduce, for use in the next step.
 
         Args:
-            means: For each buffer, its first cell divided by the total weight.
-            views: For each buffer, its cells in the result.
-            counts: For each buffer, the sum over all slots of what :meth:`write` returned.
-            used: The number of slots that contained samples.
+            means: For each module buffer, its summed value divided by the total weight.
+            views: For each module buffer, its slices of the all-reduce result.
+            counts: For each module buffer, the sum over all micro-batches of what :meth:`write` returned.
+            used: The number of micro-batches that contained samples.
         """
         for entry, mean, cells, count in zip(self.entries, means, views, counts, strict=True):
             if not 0 < count < CHANGED_FORM:
@@ -355,7 +357,7 @@ def _strategy(module: torch.nn.Module, form: Form, *, transient: bool, merge: Me
 
 
 def _cells(form: Form, how: str, slots: int) -> tuple[list[Cell], int]:
-    """Return a buffer's parts of the flat buffer, and the number of units for the ``placed`` strategy."""
+    """Return the sizes of a module buffer's slices in the flat buffer, and how many update counters it needs."""
     dtype, shape = form
     count = math.prod(shape)
     if how == "first":
@@ -385,7 +387,7 @@ def _write_placed(
         and int(current.abs().max()) > _MAX_EXACT_INTEGER
     ):
         raise UnsupportedInRingMode(
-            f"{entry.name} holds whole numbers of more than 50 bits, which cannot be averaged over the micro-batches",
+            f"{entry.name} contains integers of more than 50 bits, which cannot be averaged over the micro-batches",
             hint=_HINT.format(entry.name),
         )
     written = torch.ones_like(current, dtype=torch.bool)
@@ -405,7 +407,7 @@ def _write_placed(
 
 
 def _combine(entry: BufferEntry, mean: torch.Tensor, cells: Sequence[torch.Tensor], used: int) -> torch.Tensor:
-    """Return the value that results from the values of all slots."""
+    """Return a module buffer's new value, which combines its values from all micro-batches of the step."""
     if entry.how == "mean":
         return mean
     if entry.how == "first":
@@ -428,7 +430,8 @@ def _call_merge(entry: BufferEntry, previous: torch.Tensor | None, values: list[
     value = entry.merge(None if previous is None else previous.to("cpu"), values)
     if tuple(getattr(value, "shape", (-1,))) != entry.form[1]:
         raise UsageError(
-            f"the function given to ring.merge for {entry.name} returns something else than such a value",
-            hint=f"it gets (value before, list of the micro-batches' values) and returns a tensor of {entry.form[1]}",
+            f"the function passed to ring.merge for {entry.name} returned an invalid value",
+            hint="the function receives the previous value and a list of the micro-batches' values, and must return a "
+            f"tensor of shape {entry.form[1]}",
         )
     return value

@@ -35,7 +35,7 @@ def once(name: str, run: str) -> Iterator[bool]:
             fcntl.lockf(file, fcntl.LOCK_UN)
             yield False
             return
-        # Random draws in this block must not make this worker differ from the others.
+        # Random draws in this block must not make this worker differ from its peers.
         with preserve_buffers_and_rng(Tracked()):
             yield True
         file.write(_DONE)
@@ -43,7 +43,7 @@ def once(name: str, run: str) -> Iterator[bool]:
 
 
 def is_done(name: str, run: str) -> bool:
-    """Return whether the block has completed. A process must not call this inside the block: it would lose its lock."""
+    """Return whether a ``ring.once`` block has completed. Calling this inside the block would release its lock."""
     with _open(name, run) as file:
         file.seek(0)
         return file.read() == _DONE
@@ -59,7 +59,7 @@ def _open(name: str, run: str) -> Iterator[BufferedRandom]:
         )
     except OSError as error:
         raise UsageError(
-            f"ring.once needs a folder for temporary files: {error}", hint="set TMPDIR to one that can be written"
+            f"ring.once needs a directory for temporary files: {error}", hint="set TMPDIR to a writable directory"
         ) from error
     with file:
         yield file

@@ -28,7 +28,7 @@ STABLE_SLOTS = 3
 
 
 class BackwardOverlap:
-    """Copies gradients into the slot's flat buffer during the backward pass. It runs on the training thread.
+    """Overlaps the all-reduce with the backward pass, by copying each gradient to the flat buffer when it is ready.
 
     Args:
         flat: The layout of the flat buffer.
@@ -53,7 +53,7 @@ class BackwardOverlap:
         self._reset()
 
     def _reset(self) -> None:
-        """Forget what was observed about the gradients in the previous layout."""
+        """Restart the warm-up that checks whether overlap is safe, for the current flat buffer layout."""
         flat = self._flat
         self._chunks_complete = _chunks_complete(flat.shape.chunks(), flat.gradient_offsets())
         self._enabled = self._enabled and all(p.device.type == "cpu" for p in flat.layout)
@@ -69,7 +69,7 @@ class BackwardOverlap:
         return self._enabled
 
     def begin(self, step: int, slot: int, *, full: bool) -> None:
-        """Prepare for the forward pass of a slot. ``full`` is whether the micro-batch has its full size."""
+        """Prepare to overlap the all-reduce with a micro-batch. ``full`` is whether it has the full batch size."""
         if not self._enabled:
             self._remove_hooks()
             return
@@ -98,7 +98,7 @@ class BackwardOverlap:
         self._advance()
 
     def end(self, *, scaled: bool = False) -> tuple[Buffer | None, list[bool]]:
-        """Verify the copies after the slot's backward pass.
+        """Check that the gradients copied during the backward pass of a micro-batch have not changed since.
 
         Args:
             scaled: Whether the gradients still have to be multiplied by a weight, which invalidates the copies.
@@ -118,7 +118,7 @@ class BackwardOverlap:
         sending, self._sending = self._sending, False
         self.overlapped_slots += bool(sending and self._chunks_released)
         if scaled and self._full:
-            reason = "the script gives its losses a weight"
+            reason = "the script passes a weight to step.backward"
         else:
             mismatch = self._first_mismatch()
             if mismatch is None:
@@ -127,33 +127,33 @@ class BackwardOverlap:
             reason = f"the gradient of {self._flat.name_of(mismatch)} changes after backward has finished it"
         self._enabled = False
         self._remove_hooks()
-        self._warn(f"{reason}: gradients enter the ring after backward, for the rest of this run")
-        if sending and self._early.invalidate(f"overlap: {reason}; reduced again without"):
+        self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
+        if sending and self._early.invalidate(f"overlap: {reason}; repeating the all-reduce without overlap"):
             return None, []  # The ring thread may still be sending the buffer.
         return buffer, []
 
     def cancel(self) -> None:
-        """Cancel the current slot. It is computed again later, with a bitwise identical result."""
+        """Stop overlapping the current micro-batch, because the script has abandoned it."""
         self._buffer, self._sending = None, False
         self._early.end()
 
     def layout_changed(self) -> None:
-        """Start over with a new layout, and invalidate the chunks that the current slot has released."""
+        """Restart the overlap warm-up after a layout change, and retract any gradient chunks that were already sent."""
         buffer, sending = self._buffer, self._sending
         self._sending = False
         self._remove_hooks()
         self._reset()
         if buffer is not None and not (
-            sending and self._early.invalidate("overlap: other parameters are trained from here on")
+            sending and self._early.invalidate("overlap: the set of trained parameters has changed")
         ):
             self._driver.pool.give(buffer)
 
     def submitted(self) -> None:
-        """Record that the complete slot was passed to the ring thread."""
+        """Record that the complete gradient of the micro-batch was passed to the ring thread."""
         self._early.end()
 
     def close(self) -> None:
-        """Remove the hooks permanently."""
+        """Disable overlap permanently, and remove the gradient hooks from the parameters."""
         self._enabled = False
         self._remove_hooks()
 

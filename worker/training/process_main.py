@@ -29,7 +29,7 @@ from reknit.runtime.prctl import die_with_parent
 from reknit.worker.data.initial_seed import seed_generators
 from reknit.worker.process import cpu_priority, packages_to_preload, script_runner, script_snapshot, sigterm
 from reknit.worker.process.environment import foreign_variables
-from reknit.worker.process.failure import Interrupted, failure, is_the_scripts, one_line
+from reknit.worker.process.failure import Interrupted, failure, is_script_error, one_line
 from reknit.worker.process.liveness_lock import hold_as_worker
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.process.script_runner import WorkerSpec
@@ -49,13 +49,13 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection) -> NoReturn:
     """Run the user's script in this newly forked process, and exit with the script's status."""
     os.setsid()
     die_with_parent(os.getppid())
-    if order.behind:
-        cpu_priority.begin()
+    if order.low_priority:
+        cpu_priority.lower()
     script_runner.become_main_process()
     script_runner.reseed()
     become_ring_worker(order, stdout, stderr)
     context = from_env(WORKER, WorkerContext)
-    process_title.be(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
+    process_title.set_title(f"reknit worker {context.job}/{order.worker} {Path(order.script).name}")
     seed_generators(context)
     _use_source_snapshot()
     packages_to_preload.begin()
@@ -91,7 +91,7 @@ def finish(error: BaseException | None, *, must_join: bool = False) -> NoReturn:
     # After an interruption the run was stopped, and the script has nothing left to do.
     code = 0 if isinstance(error, Interrupted) else script_runner.report(error)
     sys.stderr.flush()
-    if error is not None and is_the_scripts(error):
+    if error is not None and is_script_error(error):
         _try_to_report(error)
     _exit_like_interpreter(code)
 
@@ -124,7 +124,7 @@ def _use_source_snapshot() -> None:
     """Run the same source files as the other workers, even if they were edited after the run started."""
     file = from_env(WORKER, WorkerContext).sources
     for name in script_snapshot.use(Path(file)) if file else ():
-        text = f"{name} has changed since the run began: this worker runs it as it was"
+        text = f"{name} has changed since the run started; this worker runs the original version"
         print_notice(text)
 
 
@@ -179,7 +179,7 @@ def _flush_open_files() -> None:
 
 
 def _run_at_exit(call: Callable[[], object]) -> None:
-    """Call a function. As in the interpreter's exit, an exception is printed and has no other effect."""
+    """Call a cleanup function at exit. An exception is printed and otherwise ignored, as ``atexit`` does."""
     try:
         call()
     except BaseException as error:  # noqa: BLE001

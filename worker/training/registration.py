@@ -49,8 +49,8 @@ class Registration:
                 )
 
     def send(self, last_step: int, address: str) -> None:
-        """Register with the last step whose result this worker has, and the address at which peers connect to it."""
-        context, schedule = self._driver.context, self._batches.course
+        """Register this worker with the job, and report its last completed step and the address for its peers."""
+        context, schedule = self._driver.context, self._batches.schedule
         terms = self._driver.terms = Terms(
             **dataclasses.asdict(schedule),
             drawn=self._batches.first_order,
@@ -94,7 +94,7 @@ _KERNEL_VARIABLES = (
 
 
 def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
-    """Return this process's numeric contract.
+    """Return the settings of this process that affect floating-point results and must match on all workers.
 
     The configured number of intra-op threads affects results, but the number of cores does not. The instruction set,
     the library versions, and the devices and memory formats of the parameters affect them too.

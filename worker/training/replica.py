@@ -23,7 +23,7 @@ from reknit.worker.ring.ledger_queue import LedgerQueue
 from reknit.worker.ring.tasks import Result, StateCopy
 from reknit.worker.state import serialization
 from reknit.worker.state.digest import OptimizerDigest, WeightsDigest
-from reknit.worker.state.serializability_check import Inspection
+from reknit.worker.state.serializability_check import SerializabilityCheck
 from reknit.worker.state.serialization import differences
 from reknit.worker.state.tracked import Tracked
 
@@ -36,16 +36,16 @@ from .untracked_state import UntrackedVariables
 _MAX_DIVERGENCES = 2
 """A worker is evicted when its script has updated the weights differently from its peers this many times."""
 _DIVERGENCE_HINT = (
-    "what a script does after the loop over the micro-batches must follow from what all workers share: step.loss, "
-    "step.metrics, tracked state; not from a clock, a file, ring.id or a loss of its own"
+    "code after the loop over the micro-batches may depend only on values that all workers share (step.loss, "
+    "step.metrics and tracked state), not on the time, a file, ring.id or a local loss"
 )
 
 
 class ScriptState:
-    """The ``script`` field of snapshots and checkpoints: the position in a stream, and names of untracked variables.
+    """The extra state in a checkpoint: the position in an iterable dataset, and the names of untracked variables.
 
-    The names are the keys of a map. That map is stored alone if the data is not a stream, and otherwise as the second
-    item of a pair. Earlier versions stored the variables' values in it.
+    The names are the keys of a map. That map is stored alone for a map-style dataset, and otherwise as the second item
+    of a pair. Earlier versions stored the variables' values in it.
     """
 
     def __init__(self, batches: Batches, untracked: UntrackedVariables) -> None:
@@ -53,13 +53,13 @@ class ScriptState:
         self._batches = batches
 
     def export(self) -> bytes:
-        """Return the serialized field."""
+        """Serialize the position in an iterable dataset and the names of the untracked variables that have changed."""
         position, changed = self._batches.export(), self.untracked.check()
         names = msgpack_codec.pack(dict.fromkeys(changed)) if changed else b""
         return names if position is None else msgpack_codec.pack([position, names])
 
     def load(self, data: bytes, step: int) -> None:
-        """Restore the position before ``step``. ``data`` is empty if the state did not come from reknit."""
+        """Restore the dataset position at ``step``, and warn about untracked variables that were not restored."""
         names = data
         if self._batches.export() is not None:
             position, names = msgpack_codec.unpack(data) if data else (None, b"")
@@ -68,7 +68,7 @@ class ScriptState:
 
 
 class StateDigests:
-    """The digests that the workers compare: of the parameters and committed buffers, and of the optimizers."""
+    """Computes the digests of the weights and of the optimizer state, which workers compare to detect divergence."""
 
     def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
         self._tracked, self._flat = tracked, flat
@@ -81,7 +81,7 @@ class StateDigests:
         return [tensor for _, tensor in self._flat.buffers.committed]
 
     def _changed_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
-        """Return the parameters and the names of the buffers, or None if none were added or removed."""
+        """Return the parameters and buffer names to digest, or None if that set is unchanged since the last call."""
         version = self._tracked.structure(), self._flat.buffers.version
         if version == self._version:
             return None
@@ -90,7 +90,7 @@ class StateDigests:
 
 
 class Replica:
-    """The tracked objects, viewed as the state of a run.
+    """This worker's copy of the training state, with methods to update, save, restore and sync it.
 
     Attributes:
         position: The number of committed steps in the weights.
@@ -107,7 +107,7 @@ class Replica:
         ledger: LedgerQueue,
         digests: StateDigests,
         script_state: ScriptState,
-        inspection: Inspection,
+        inspection: SerializabilityCheck,
         checkpointer: Checkpointer,
         restorer: Restorer,
     ) -> None:
@@ -130,7 +130,7 @@ class Replica:
         self._differences: list[str] = []
 
     def begin_step(self, step: int) -> None:
-        """Start the copies of the state before ``step`` that are due, and let the ring thread start the step."""
+        """Start any checkpoint or snapshot that is due before ``step``, and notify the ring that the step begins."""
         driver = self._driver
         self._inspection.look()
         is_live = step == self.position and self._catching_up_since is None
@@ -149,7 +149,7 @@ class Replica:
             )
 
     def before_micro_batches(self, step: int) -> None:
-        """Commit what the script has changed since the previous step, such as buffers or replaced layers."""
+        """Pick up the script's changes since the previous step, such as modified buffers or replaced layers."""
         if step == self._entered_step:
             return  # The script iterates over the step again, and an abandoned slot may have changed the buffers.
         self._entered_step = step
@@ -158,7 +158,7 @@ class Replica:
         self.checkpointer.before_micro_batches(step)
 
     def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
-        """Write a result to the gradients and the module buffers. See :meth:`FlatLayout.apply`."""
+        """Write an all-reduce result to the gradients and the module buffers. See :meth:`FlatLayout.apply`."""
         self.tracked.settings.after_micro_batches()
         self.checkpointer.wait()
         try:
@@ -166,7 +166,7 @@ class Replica:
             self._flat.adopt_layout(result.shape)
         except StateError as error:
             self._refuse(f"result of step {step}: {error}", error)
-        schedule = self._batches.course
+        schedule = self._batches.schedule
         summary = self._flat.apply(
             result.buffer,
             samples=self._batches.count(step),
@@ -187,7 +187,7 @@ class Replica:
             self.checkpointer.save_evaluated(last, next_step_started=next_step_started)
 
     def finish(self, timeout: float) -> None:
-        """Save the final state, and wait up to ``timeout`` seconds for its files."""
+        """Save the final checkpoint of the run, and wait up to ``timeout`` seconds for its files to be written."""
         self._flat.restore_buffers()  # A slot of a step that was never committed may have changed them.
         last = self._last_applied
         is_final = last is not None and last.step + 1 == self.position == self._driver.state.total
@@ -209,7 +209,7 @@ class Replica:
         self._load_script_state(self.restorer.script)
 
     def load(self, copy: StateCopy) -> None:
-        """Load the state and the ledger records that a peer has sent.
+        """Load the training state and the sample ledger records that a peer has sent.
 
         Raises:
             RefusedByJob: If the state does not match the tracked objects, or if this worker keeps diverging.
@@ -222,7 +222,9 @@ class Replica:
         try:
             serialization.load(self.tracked, layout, copy.memory)
         except StateError as error:
-            self._refuse(f"the run's state before step {copy.step} does not fit this worker's: {error}", error)
+            self._refuse(
+                f"the run's state before step {copy.step} does not match this worker's objects: {error}", error
+            )
         self._flat.commit_buffers()
         self.checkpointer.discard()
         self._ledger.merge(copy.ledger)
@@ -238,7 +240,7 @@ class Replica:
         self._flat.commit_buffers()
 
     def start_catching_up(self) -> None:
-        """Record that this worker replays results. It publishes ``worker.caught_up`` when none are left."""
+        """Record that this worker starts replaying missed steps. It publishes ``worker.caught_up`` when done."""
         self._catching_up_since = time.monotonic()
 
     def _load_script_state(self, data: bytes) -> None:
@@ -256,15 +258,15 @@ class Replica:
         self._differences = found[:3] or self._differences
         details = [*self._differences]
         if changed := self.script_state.untracked.names():
-            details.append(f"it keeps what is not tracked, and changes: {changed}")
+            details.append(f"these untracked variables change between steps: {changed}")
         reason = (
-            f"the script of {self._driver.worker} has changed the weights otherwise than the others' in step "
+            f"the script on {self._driver.worker} updated the weights differently than the other workers in step "
             f"{self.position - 1}" + "".join(f"; {detail}" for detail in details)
         )
         if self._divergences < _MAX_DIVERGENCES:
-            print_notice(f"{reason}. Again, and this worker is put out; {_DIVERGENCE_HINT}")
+            print_notice(f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}")
             return
-        reason = f"{reason}; it was not the first time"
+        reason = f"{reason}, and this has happened before"
         self._driver.publish_refusal(f"{reason} ({_DIVERGENCE_HINT})")
         raise RefusedByJob(reason, hint=_DIVERGENCE_HINT)
 
@@ -273,12 +275,12 @@ class Replica:
         raise RefusedByJob(reason, hint=error.hint) from error
 
     def copy_for_joining_workers(self, step: int) -> None:
-        """Copy the state before ``step`` for the workers that wait for it."""
+        """Copy the training state before ``step`` for the joining workers that have requested it."""
         self._flat.restore_buffers()
         self.checkpointer.copy_for_joining_workers(step, self.chain)
 
     def report_digests(self, step: int) -> None:
-        """Pass the digest of the weights to the ring thread, and before a checkpoint also that of the optimizers."""
+        """Compute the digest of the weights, and at a checkpoint also of the optimizers, and pass it to the ring."""
         weights = self._digests.weights
         weights.renew()
         digest = weights.take()
@@ -290,7 +292,7 @@ class Replica:
         cpu_start = time.thread_time()
         try:
             return self._digests.optimizers.take()
-        except StateError:  # The state is not serializable on any worker, which `Inspection` has reported.
+        except StateError:  # The state is not serializable on any worker, which `SerializabilityCheck` has reported.
             return 0
         finally:
             self.checkpointer.stall_seconds += time.thread_time() - cpu_start

@@ -25,7 +25,7 @@ from reknit.checkpoint.manifest import Manifest
 from reknit.events import CheckpointRestored
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
 from reknit.runtime.formatting import some
-from reknit.sampling.sample_order import SampleSchedule, course_of
+from reknit.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
 from reknit.worker.process.memory import Sealed
 from reknit.worker.process.object_walker import walk
@@ -42,7 +42,7 @@ _STORE_TIMEOUT = 3.0  # Seconds to wait for an object store while other workers 
 
 
 class Restorer:
-    """Restores the latest valid state, and publishes which one it was.
+    """Restores the training state from the latest valid snapshot or checkpoint, and publishes which one it used.
 
     Args:
         driver: The interface to the ring protocol.
@@ -103,13 +103,13 @@ class Restorer:
         context = self._driver.context
         if not context.checkpoint_dir:
             return None
-        listed = list_checkpoints(context.checkpoint_dir, context.job, patience=_STORE_TIMEOUT)
+        listed = list_checkpoints(context.checkpoint_dir, context.job, timeout=_STORE_TIMEOUT)
         lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         return next((item.manifest for item in lineage if item.manifest is not None), None)
 
     def _latest_snapshot(self, saved: Manifest | None) -> Sealed | None:
-        """Return the memory snapshot, if it is in the run's lineage and the checkpoint ``saved`` is not later."""
-        snapshot = self._memory_snapshots.newest()
+        """Return the latest in-memory snapshot, or None if it was rolled back or the checkpoint ``saved`` is newer."""
+        snapshot = self._memory_snapshots.latest()
         if snapshot is None:
             return None
         try:
@@ -127,7 +127,7 @@ class Restorer:
         return None if newer else snapshot
 
     def restore(self, position: int, ledger: LedgerQueue) -> tuple[int, int]:
-        """Restore the latest valid state, and return its number of steps and its result chain.
+        """Restore the latest valid training state, and return its step count and the rolling hash of its steps.
 
         Args:
             position: The number of committed steps in this worker's current weights.
@@ -141,15 +141,15 @@ class Restorer:
         context, driver = self._driver.context, self._driver
         if driver.state.training_step is not None and self.restorable_step() >= 0:
             raise StateError(
-                f"nobody has the newest state of the run in a worker any more, and the script here is in step "
-                f"{driver.state.training_step}, where no saved state can be taken up",
-                hint="this worker is started anew, and the run goes on from the newest state that was saved",
+                "no worker has the latest state, and this worker cannot load a saved state in the middle of step "
+                f"{driver.state.training_step}",
+                hint="this worker restarts, and the run resumes from the latest saved state",
             )
         found: restore.Restored | None = None
         skipped: tuple[str, ...] = ()
         done = 0 if position > 0 or driver.state.weights.corrupted else self._done
         saved = None
-        # A memory snapshot is sufficient. Without one, `newest_state` waits for the store.
+        # A memory snapshot is sufficient. Without one, `latest_state` waits for the store.
         with contextlib.suppress(StoreUnreachable):
             saved = self._latest_checkpoint()
         snapshot = self._latest_snapshot(saved)
@@ -160,7 +160,7 @@ class Restorer:
                 skipped = (str(error),)
         if context.checkpoint_dir:
             directory, after = context.checkpoint_dir, context.resume_run
-            found, more_skipped = restore.newest_state(
+            found, more_skipped = restore.latest_state(
                 directory, context.job, run=context.run, resume=context.resume, after=after
             )
             skipped += more_skipped
@@ -168,12 +168,12 @@ class Restorer:
             found = None
         if found is None and (position > 0 or driver.state.weights.corrupted):
             raise StateError(
-                "nobody has the state of the run any more, and this worker's weights are not those that it began with",
-                hint="it is started anew, and the run begins again; take checkpoints to lose less",
+                "no worker has the state of the run, and this worker no longer has its initial weights",
+                hint="this worker restarts, and the run starts again at step 0; enable checkpoints to avoid this",
             )
         step, chain = done, 0
         if found is None and context.init_from:
-            message = f"the script goes on from its own step {done}: {context.init_from} is not used"
+            message = f"the script resumes from its own state at step {done}, so {context.init_from} is ignored"
             if not done:
                 message = load_initial_weights(self._tracked, context.init_from, context.init_digest)
                 self._flat.commit_buffers()
@@ -186,28 +186,27 @@ class Restorer:
             self._flat.commit_buffers()
         # A restart from step 0 is published too, because it voids the steps that earlier generations have committed.
         restarted = driver.state.world is None or driver.state.generation > driver.state.world.first_generation
+        announcement = None
         if found is not None or done or restarted:
-            driver.sink.post(
-                CheckpointRestored(
-                    run=context.run,
-                    checkpoint=found.manifest.checkpoint if found is not None else "",
-                    step=step,
-                    worker=context.worker,
-                    generation=driver.state.generation,
-                    chain=chain,
-                    skipped=skipped,
-                    counted=found.manifest.step if found is not None and found.manifest.step != step else -1,
-                )
+            announcement = CheckpointRestored(
+                run=context.run,
+                checkpoint=found.manifest.checkpoint if found is not None else "",
+                step=step,
+                worker=context.worker,
+                generation=driver.state.generation,
+                chain=chain,
+                skipped=skipped,
+                counted=found.manifest.step if found is not None and found.manifest.step != step else -1,
             )
-        driver.send(ev.StateRestored(step, chain))
+        driver.send(ev.StateRestored(step, chain, announcement=announcement))
         return step, chain
 
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
-        """Warn if schedulers were restored from a run with another length or another batch size."""
+        """Warn if learning rate schedulers were restored from a run with a different length or batch size."""
         names = [name for name, value in self._tracked.others.items() if isinstance(value, LRScheduler)]
-        saved_total = self._schedule.steps if manifest.terms is None else course_of(manifest.terms).steps
+        saved_total = self._schedule.steps if manifest.terms is None else schedule_of(manifest.terms).steps
         if names and (manifest.step, saved_total) != (step, self._schedule.steps):
-            script_misuse.tell(
+            script_misuse.warn_once(
                 "outdated schedule",
                 f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and this run resumes at "
                 f"step {step} of {self._schedule.steps}. load_state_dict() restored the saved position and settings "
@@ -222,18 +221,16 @@ class Restorer:
         snapshot, self.script, records = self._memory_snapshots.load()
         self._flat.commit_buffers()
         ledger.merge(records)  # The previous workers may have died before they published these records.
-        driver.sink.post(
-            CheckpointRestored(
-                run=context.run,
-                checkpoint="",
-                step=snapshot.step,
-                worker=context.worker,
-                generation=driver.state.generation,
-                chain=snapshot.chain,
-                memory=True,
-            )
+        announcement = CheckpointRestored(
+            run=context.run,
+            checkpoint="",
+            step=snapshot.step,
+            worker=context.worker,
+            generation=driver.state.generation,
+            chain=snapshot.chain,
+            memory=True,
         )
-        driver.send(ev.StateRestored(snapshot.step, snapshot.chain, saved=False))
+        driver.send(ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement))
         return snapshot.step, snapshot.chain
 
     def _resume_step(self, manifest: Manifest) -> int:
@@ -241,18 +238,18 @@ class Restorer:
         terms, schedule = manifest.terms, self._schedule
         try:
             # A checkpoint has no run configuration if the event log was lost. Only its seed is known then.
-            earlier = course_of(terms) if terms is not None else dataclasses.replace(schedule, seed=manifest.seed)
+            earlier = schedule_of(terms) if terms is not None else dataclasses.replace(schedule, seed=manifest.seed)
             step = schedule.after(earlier, manifest.step)
         except UsageError as error:
             raise CheckpointError(
-                f"checkpoint {manifest.checkpoint} (step {manifest.step}) cannot be gone on from: {error}",
+                f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): {error}",
                 hint=error.hint,
             ) from error
         if step > schedule.steps:
             raise CheckpointError(
-                f"checkpoint {manifest.checkpoint} has {manifest.step} steps, which is more than the "
-                f"{schedule.steps} of {schedule.epochs} epochs here",
-                hint="give ring.steps as many epochs as the whole run shall have, those that are done included",
+                f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has only "
+                f"{schedule.steps} steps in {schedule.epochs} epochs",
+                hint="pass the total number of epochs to ring.steps, including the completed ones",
             )
         return step
 
@@ -267,7 +264,7 @@ def is_in_lineage(last: CheckpointRestored | None, state: Sealed | Manifest) -> 
 
 Tensors = Mapping[str, torch.Tensor]
 _MAX_LISTED = 20
-_LOAD_IN_SCRIPT_HINT = "load them in the script, before the copy is made: model.load_state_dict(…)"
+_LOAD_IN_SCRIPT_HINT = "load the weights in the script before it copies the model: model.load_state_dict(…)"
 
 
 def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
@@ -283,8 +280,8 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
     found = weight_files(path)
     if found.digest() != digest:
         raise CheckpointError(
-            f"{path} holds other weights here than when the run was submitted",
-            hint="all nodes must see the same file, and it must stay as it is until the first checkpoint",
+            f"{path} contains different weights than it did when the run was submitted",
+            hint="all nodes must see the same file, and it must not change until the first checkpoint is written",
         )
     groups = read_weights(found)
     trained = {id(parameter) for _, parameter in tracked.trained()}
@@ -302,7 +299,8 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
             key for key, item in tensors_here.items() if key in registered and registered[key] is not item
         ]:
             raise UsageError(
-                f"state_dict() of {name} gives copies: {some(mismatches, _MAX_LISTED)}", hint=_LOAD_IN_SCRIPT_HINT
+                f"state_dict() of {name} returns copies of its tensors: {some(mismatches, _MAX_LISTED)}",
+                hint=_LOAD_IN_SCRIPT_HINT,
             )
         numbers = {key: id(tensor) for key, tensor in tensors_here.items()}
         matches = {group: match(tensors, numbers) for group, tensors in groups.items()}
@@ -317,8 +315,9 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
             loaded[name] = tensors_here
     if not loaded:
         raise UsageError(
-            f"{path} does not say which weights are whose: {', '.join(models)} are trained",
-            hint="put them into one file under these names: torch.save({'name': model.state_dict(), …}, path)",
+            f"cannot assign the weights in {path} to a model, because several are trained: {', '.join(models)}",
+            hint="save the weights in one file under the tracked names: torch.save({'name': model.state_dict(), …}, "
+            "path)",
         )
     others = {name: _tensors(module) for name, module in tracked.modules.items() if name not in loaded}
     copies = {name: pairs for name, own in others.items() if (pairs := _copied_from(own, loaded.values()))}
@@ -330,10 +329,10 @@ def load_initial_weights(tracked: Tracked, path: str, digest: str) -> str:
             *copy_updates,
         ):
             tensor.copy_(value)
-    message = f"{', '.join(loaded)} began with the weights in {path}"
-    message += f"; so did {', '.join(copies)}, which were copies" if copies else ""
+    message = f"initialized {', '.join(loaded)} from {path}"
+    message += f"; also initialized the copies {', '.join(copies)}" if copies else ""
     kept = [name for name in models if name not in loaded and name not in copies]
-    return message + (f"; {', '.join(kept)} began as built: the file has nothing under that name" if kept else "")
+    return message + (f"; did not change {', '.join(kept)}, for which the file has no weights" if kept else "")
 
 
 def reject_tracked_copies(tracked: Tracked) -> None:
@@ -361,7 +360,7 @@ def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 
 def _group_of(path: str, name: str, matches: Mapping[str, Match], *, is_main_model: bool) -> str | None:
-    """Return the name of the file's group of weights that belongs to a model, or None if there is none.
+    """Return the name of the state dict in a weights file that matches a model, or None if there is none.
 
     Raises:
         UsageError: If several groups match, or if the model's group does not match its parameters.
@@ -373,8 +372,8 @@ def _group_of(path: str, name: str, matches: Mapping[str, Match], *, is_main_mod
         )
     except LookupError as error:
         raise UsageError(
-            f"{path} has several groups of weights that fit {name}: {', '.join(map(str, error.args))}",
-            hint=f"call the one that is meant {name!r}, or put it into a file of its own",
+            f"{path} contains several sets of weights that match {name}: {', '.join(map(str, error.args))}",
+            hint=f"store the intended state dict under the key {name!r}, or save it in a separate file",
         ) from error
     if group is not None or not (is_main_model or own):
         return group
@@ -385,30 +384,32 @@ def _group_of(path: str, name: str, matches: Mapping[str, Match], *, is_main_mod
         if names
     ]
     raise UsageError(
-        f"the weights in {path} are not those of {name}; {'; '.join(details)}",
-        hint="to take only some of them, load them in the script: model.load_state_dict(…, strict=False)",
+        f"the weights in {path} do not match {name}; {'; '.join(details)}",
+        hint="to load only some of the weights, do so in the script: model.load_state_dict(…, strict=False)",
     )
 
 
 def _new_values(name: str, tensors_here: Tensors, source: Tensors) -> dict[int, torch.Tensor]:
     """Return the new value of each of the model's tensors, by the tensor's ID."""
     mismatches = [
-        f"{key} is {tuple(tensors_here[key].shape)} here and {tuple(value.shape)} there"
+        f"{key} has shape {tuple(tensors_here[key].shape)} in the model and {tuple(value.shape)} in the file"
         for key, value in source.items()
         if tensors_here[key].shape != value.shape
     ]
     if mismatches:
-        raise UsageError(f"the weights do not fit {name}: {some(mismatches, _MAX_LISTED)}")
+        raise UsageError(f"the weights do not match {name}: {some(mismatches, _MAX_LISTED)}")
     values: dict[int, torch.Tensor] = {}
     for key, value in source.items():
         known = values.setdefault(id(tensors_here[key]), value)
         if known is not value and not torch.equal(known, value):
-            raise StateError(f"{name}.{key} is tied to another parameter here, but has other weights in the file")
+            raise StateError(
+                f"{name}.{key} is tied to a different parameter in the model, but has separate weights in the file"
+            )
     return values
 
 
 def _copied_from(own: Tensors, models: Iterable[Tensors]) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Return pairs of a tensor and its original if ``own`` is a copy of one of the models, and otherwise none."""
+    """Pair each tensor in ``own`` with its original if ``own`` is a copy of one of ``models``, or return []."""
     for model in models:
         found = match(model, {key: id(tensor) for key, tensor in own.items()})
         pairs = [(own[key], model[source]) for key, source in found.taken.items()]

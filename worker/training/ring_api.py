@@ -20,7 +20,7 @@ from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, 
 from reknit.worker.data.batches import Collate
 from reknit.worker.data.inputs import batches_of, evaluated
 from reknit.worker.process import mode, sigterm
-from reknit.worker.process.failure import Interrupted, is_the_scripts
+from reknit.worker.process.failure import Interrupted, is_script_error
 
 from . import current_session
 from .accumulation import Accumulation, LrRule
@@ -31,14 +31,14 @@ from .step_api import Step
 
 
 class Ring:
-    """This worker's membership in the ring. Create it with :func:`join`, and use it as a context manager."""
+    """A worker's handle on an elastic training run. Create it with :func:`join`, and use it as a context manager."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._pid = os.getpid()
 
     def __enter__(self) -> Self:
-        """Return this object."""
+        """Enter the ``with`` block and return this ``Ring``."""
         return self
 
     def __exit__(
@@ -49,7 +49,7 @@ class Ring:
             return  # This is a fork of the worker. It has none of the session's threads.
         graceful = error is None or isinstance(error, Interrupted)
         graceful = graceful or (isinstance(error, SystemExit) and error.code in {None, 0})
-        if error is not None and is_the_scripts(error):
+        if error is not None and is_script_error(error):
             # Report the error before the connections close, so that the other workers learn the cause.
             self._session.report_failure(error)
         try:
@@ -84,7 +84,7 @@ class Ring:
         """Declare how to combine the values that a step's micro-batches leave in a module buffer.
 
         Each micro-batch starts from the value that the buffer had before the step. A buffer of a custom module that has
-        several elements and changes in the forward pass must be declared. See "Buffers" in docs/script.md.
+        several elements and changes in the forward pass must be declared. See docs/how-to/ring-recipes.md.
 
         Args:
             name: The buffer's name, starting with the tracked name of its module, such as ``model.bank.seen``. Shell
@@ -199,8 +199,8 @@ class Ring:
         norm = torch.nn.utils.get_total_norm([p.grad for p in trained if p.grad is not None], norm_type)
         if error_if_nonfinite and not norm.isfinite():
             raise NotFinite(
-                f"the norm of order {norm_type:g} of the gradients is {norm}, so they cannot be clipped",
-                hint="step.nonfinite names the micro-batches that it came from",
+                f"cannot clip the gradients: their norm of order {norm_type:g} is {norm}",
+                hint="step.nonfinite lists the micro-batches that produced NaN or Inf",
             )
         torch.nn.utils.clip_grads_with_norm_(trained, max_norm, norm)
         return float(norm)
@@ -275,10 +275,10 @@ class Ring:
         """
         if not self._session.members:
             raise UsageError(
-                "ring.save was called before the first step: nobody is the lead yet",
+                "ring.save cannot be called before the first training step",
                 hint="call it in the loop over the steps, or after it",
             )
-        if not self.lead:
+        if not self.is_main_process:
             return False
         _save_atomically(value, path)
         return True
@@ -335,8 +335,9 @@ class Ring:
         """
         if not self._session.members:
             raise UsageError(
-                "ring.size was asked before the first step: it is not known yet, and changes",
-                hint="the global batch is slots × micro_batch for any number of workers: no learning rate needs it",
+                "ring.size is not available before the first training step",
+                hint="the global batch size is slots × micro_batch for any number of workers, so do not scale the "
+                "learning rate by ring.size",
             )
         return len(self._session.members)
 
@@ -347,7 +348,7 @@ class Ring:
         return loop.driver.state.generation if loop is not None else 0
 
     @property
-    def lead(self) -> bool:
+    def is_main_process(self) -> bool:
         """Whether this worker is the main process, which should write logs and files, like ``rank == 0`` in DDP.
 
         It is true on exactly one worker at a time. The main process can change when the membership changes, so do not
@@ -358,12 +359,12 @@ class Ring:
         """
         if not self._session.members:
             raise UsageError(
-                "ring.lead was asked before the first step: nobody is the lead yet",
-                hint="load weights on every worker; make folders with exist_ok=True; `with ring.once(name) as mine:` "
-                "has one worker prepare something while the others wait",
+                "ring.is_main_process is not available before the first training step",
+                hint="load weights on every worker and create directories with exist_ok=True; to prepare something on "
+                "one worker while the rest wait, use `with ring.once(name) as mine:`",
             )
         self._session.finish_if_loop_was_left()
-        return self._session.lead == self.id
+        return self._session.main_worker == self.id
 
 
 def _is_a_script() -> bool:
@@ -390,12 +391,14 @@ def join() -> Ring:
                 optimizer.step()
     """
     if isinstance(current_session.current(), Session):
-        raise StateError("this process has joined already", hint="one reknit.join() at a time in a process")
+        raise StateError(
+            "this process has already called reknit.join()", hint="call reknit.join() only once in a process"
+        )
     mode.select_ring("called reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     if current_session.has_trained() and (context is not None or _is_a_script()):
         raise UnsupportedInRingMode(
-            "reknit.join was called again after a training that is over", hint=ONE_TRAINING_PER_RUN
+            "reknit.join was called again after training had finished", hint=ONE_TRAINING_PER_RUN
         )
     sigterm.keep()
     if current_session.was_asked_to_leave():
@@ -416,7 +419,7 @@ class _FileAdapter:
         return len(data)
 
     def flush(self) -> None:
-        """Do nothing, because this object has no buffer."""
+        """Do nothing, because this adapter does not buffer writes."""
 
 
 def _save_atomically(value: Any, path: str | os.PathLike[str]) -> None:

@@ -19,7 +19,7 @@ from reknit.runtime import _torch_compat
 from reknit.runtime.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import one_line
-from reknit.worker.process.script_snapshot import is_the_users
+from reknit.worker.process.script_snapshot import is_user_file
 from reknit.worker.state.tracked import Tracked
 
 from .flat_buffer import FlatLayout, StepSummary
@@ -99,13 +99,13 @@ class ScriptChecks(StepHook):
         script_misuse.refuse(
             at,
             f"lost gradient of {name}",
-            f"{name} did not step in step {since}, and its gradient of then is not in that of step {at}: gradients are "
-            "not added up over steps",
-            hint=f"let {name} step in each step, or call {name}.zero_grad() after each in which it does not",
+            f"{name} did not step in step {since}, and that gradient is not included in step {at}: ring mode does "
+            "not accumulate gradients across steps",
+            hint=f"call {name}.step() in every step, or call {name}.zero_grad() to discard the gradient",
         )
 
     def _wrap_zero_grad(self, optimizer: torch.optim.Optimizer) -> None:
-        """Observe ``zero_grad`` calls. They leave no trace otherwise, because each slot clears the gradients."""
+        """Wrap an optimizer's ``zero_grad`` to detect calls, since reknit clears the gradients itself anyway."""
         zero, weak_self = type(optimizer).zero_grad, weakref.ref(self)
 
         def zero_grad(set_to_none: bool = True) -> None:
@@ -117,7 +117,7 @@ class ScriptChecks(StepHook):
         vars(optimizer)["zero_grad"] = zero_grad
 
     def before_micro_batches(self, step: int) -> None:
-        """Record the optimizers whose unused gradients this step is about to overwrite."""
+        """Record which optimizers have not used their gradients, which this step is about to overwrite."""
         self._untracked_gradients = self._untracked_gradient_versions() if step < script_misuse.EARLY else []
         if step == self._entered_step or self._applied_step < 0 or len(self._optimizers) < 2:
             return
@@ -150,16 +150,16 @@ class ScriptChecks(StepHook):
                 script_misuse.refuse(
                     step,
                     f"stranger {name}",
-                    f"{name} is trained and in no tracked module: each worker would train its own",
-                    hint=f"track the module that has it, and its optimizer: ring.track({module}={module}, …)",
+                    f"{name} is trained but belongs to no tracked module, so each worker would train a separate copy",
+                    hint=f"track the module that contains it, and its optimizer: ring.track({module}={module}, …)",
                 )
 
     def before_slot(self, step: int) -> None:
-        """Sample the parameters during the first steps of a run."""
+        """In the first steps of a run, record one element of each parameter to detect changes during a micro-batch."""
         self._probes = self._probe() if step < script_misuse.EARLY else []
 
     def after_backward(self, step: int) -> None:
-        """Record the versions of the gradients during the first steps of a run."""
+        """In the first steps of a run, record the gradients' version counters to detect later in-place changes."""
         if step < script_misuse.EARLY:
             self._versions_after_backward = self._grad_versions()
 
@@ -170,27 +170,27 @@ class ScriptChecks(StepHook):
             if old != now:
                 raise UsageError(
                     f"parameters were changed inside the loop over the micro-batches: {name}",
-                    hint="call optimizer.step(), and update averages and momentum encoders, after the loop, once a "
-                    "step: how often the loop runs depends on the number of workers",
+                    hint="call optimizer.step() and update moving averages after that loop, once per step; the number "
+                    "of its iterations depends on the number of workers",
                 )
         versions, self._versions_after_backward = self._versions_after_backward, []
         if versions and any(old != -1 != now != old for old, now in zip(versions, self._grad_versions(), strict=False)):
-            script_misuse.tell(
+            script_misuse.warn_once(
                 "changed gradients",
-                "the script changes gradients inside the loop over the micro-batches (clipping, say): that acts on "
-                "each of them by itself; on the gradient of the step acts what comes after the loop, such as "
-                "ring.clip_grad_norm_",
+                "the script modifies gradients inside the loop over the micro-batches, for example by clipping. "
+                "That affects each micro-batch separately. To modify the step's gradient, do so after the loop, "
+                "for example with ring.clip_grad_norm_",
             )
 
     def _probe(self) -> list[bytes]:
-        """Return one element of each parameter, because a change through ``.data`` increments no version."""
+        """Return one element of each parameter, to detect changes through ``.data``, which version counters miss."""
         return [_middle_element(parameter.detach()) for _, parameter in self._named_parameters]
 
     def _grad_versions(self) -> list[int]:
         return [_version(p.grad) for p in self._flat.parameters]
 
     def after_micro_batches(self, complete_step: Step, summary: StepSummary) -> None:
-        """Reject a step that has a loss but no gradient."""
+        """Report a script error if a step has a loss but no tracked parameter has received a gradient."""
         step = complete_step.index
         self._check_untracked(step)
         self._optimizer_stepped = False
@@ -206,13 +206,13 @@ class ScriptChecks(StepHook):
             script_misuse.refuse(
                 step,
                 "no gradient",
-                f"no tracked parameter has a gradient from the losses of step {step}",
+                f"no tracked parameter received a gradient in step {step}",
                 hint="track the model that computes the loss, and call neither optimizer.zero_grad() nor "
                 "optimizer.step() between step.backward(loss) and the end of the loop over the micro-batches",
             )
 
     def after_step(self, step: int) -> None:
-        """Reject a step whose gradient was not used, or whose weights changed without a shared gradient."""
+        """Report a script error if the step's gradient was not used, or if the weights changed without a gradient."""
         changed = bool(self._versions) and self._versions != [
             _torch_compat.tensor_version(p) for p in self._flat.parameters
         ]
@@ -221,9 +221,9 @@ class ScriptChecks(StepHook):
                 script_misuse.refuse(
                     step,
                     "gradients of its own",
-                    f"weights were changed after step {step}, though none of its micro-batches gave a gradient: "
-                    "what the script has computed is known to this worker alone",
-                    hint="call step.backward(loss) in `for batch in step:`, or put gradients into p.grad there",
+                    f"the weights changed after step {step}, although no micro-batch produced a gradient, so the "
+                    "other workers cannot apply the same update",
+                    hint="call step.backward(loss) or set p.grad inside `for batch in step:`",
                 )
             return
         if (
@@ -239,9 +239,10 @@ class ScriptChecks(StepHook):
             script_misuse.refuse(
                 step,
                 "unused gradient",
-                f"no optimizer has used the gradient of step {step}, and the next step replaces it: gradients are not "
-                "added up over steps",
-                hint="to add up several say ring.steps(accumulate=…); to drop a gradient call optimizer.zero_grad()",
+                f"no optimizer used the gradient of step {step}, and the next step replaces it: ring mode does "
+                "not accumulate gradients across steps",
+                hint="to accumulate gradients, use ring.steps(accumulate=…); to discard a gradient, call "
+                "optimizer.zero_grad()",
             )
 
 
@@ -277,7 +278,7 @@ class ExceptionTracer:
         self._traced: list[FrameType] = []
 
     def __enter__(self) -> Self:
-        """Start tracing."""
+        """Install a trace function that records the exceptions raised in the script's code."""
         if sys.gettrace() is None:
             frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - It is documented.
             while frame is not None:
@@ -291,7 +292,7 @@ class ExceptionTracer:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop tracing."""
+        """Remove the trace function that records the script's exceptions."""
         if sys.gettrace() == self._trace_call:
             sys.settrace(None)
         while self._traced:
@@ -313,4 +314,4 @@ class ExceptionTracer:
 
 def _is_user_code(frame: FrameType) -> bool:
     file = frame.f_code.co_filename
-    return not file.startswith("<") and is_the_users(file)  # Not frozen modules or generated code.
+    return not file.startswith("<") and is_user_file(file)  # Not frozen modules or generated code.

@@ -29,7 +29,7 @@ from reknit.worker.ring.step_timeline import Timeline
 from reknit.worker.ring.tasks import Result
 from reknit.worker.ring.verification import DataQueries, Diverged
 from reknit.worker.state import serialization
-from reknit.worker.state.serializability_check import Inspection
+from reknit.worker.state.serializability_check import SerializabilityCheck
 from reknit.worker.state.snapshot import Snapshotter
 from reknit.worker.state.tracked import ROUNDS, Merge, Tracked
 
@@ -53,8 +53,8 @@ from .step_loop import StepLoop
 _FLUSH_TIMEOUT = 5.0
 
 ONE_TRAINING_PER_RUN = (
-    "a run trains once: a worker that is replaced in the second training would begin with the first. Give each its own "
-    "run: take the fold (or stage) from the arguments, and for fold in 0 1 2: reknit run --job fold$fold train.py $fold"
+    "a run can train only once, because a replacement worker would start with the first training loop. Use one "
+    "job for each fold or stage, and pass it as an argument: reknit run --job fold$fold train.py $fold"
 )
 
 
@@ -106,46 +106,50 @@ class Session:
         return () if self.loop is None else self.loop.job.members
 
     @property
-    def lead(self) -> str:
-        """The main process: the first member or, if scripts ended the run with ``break``, the first one that did."""
+    def main_worker(self) -> str:
+        """The ID of the main process: the first worker in the ring, or the first that ended the run with ``break``."""
         ended_by = self.loop.driver.state.ended_by if self.loop is not None else frozenset()
         return next((worker for worker in self.members if not ended_by or worker in ended_by), "")
 
     @property
     def slot(self) -> int:
-        """The slot that the script is computing, or -1 between micro-batches."""
+        """The index of the micro-batch that the script is computing, or -1 between micro-batches."""
         return self.loop.slot if self.loop is not None else -1
 
     def track(self, **objects: Any) -> None:
-        """Implement :meth:`Ring.track`."""
+        """Add objects to the training state. This implements :meth:`Ring.track`."""
         if self.loop is not None:
-            raise UsageError("ring.track must come before ring.steps", hint="track everything first, then run steps")
+            raise UsageError(
+                "ring.track must be called before ring.steps", hint="track all objects before the training loop"
+            )
         generators = {name: value for name, value in objects.items() if random_generators.is_seedable(value)}
         for name, generator in generators.items():
             if self._generators.get(name, generator) is not generator:
                 raise StateError(
-                    f"{name} is tracked already, and is another object", hint="give each object its own name"
+                    f"a different object is already tracked as {name}", hint="use a different name for each object"
                 )
         self.tracked.add(**{name: value for name, value in objects.items() if name not in generators})
         self._generators |= generators
 
     def merge(self, name: str, how: str | Merge) -> None:
-        """Implement :meth:`Ring.merge`."""
+        """Declare how to combine a module buffer across micro-batches. This implements :meth:`Ring.merge`."""
         if self.loop is not None:
-            raise UsageError("ring.merge must come before ring.steps", hint="say it right after ring.track")
+            raise UsageError("ring.merge must be called before ring.steps", hint="call it directly after ring.track")
         self.tracked.merge(name, how)
 
     def run(self, batches: Batches, *, done: int, accumulation: Accumulation) -> Iterator[Step]:
-        """Implement :meth:`Ring.steps`."""
-        if not 0 <= done <= batches.course.steps:
+        """Start training, and return an iterator over the steps. This implements :meth:`Ring.steps`."""
+        if not 0 <= done <= batches.schedule.steps:
             raise UsageError(
-                f"{done} steps are done, of {batches.course.steps} in the run",
-                hint="say more epochs, or another `done`",
+                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, got done={done}",
+                hint="set done to the number of completed steps, or increase epochs",
             )
         if self.loop is not None:
             raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
         if not self.tracked.modules:
-            raise UsageError("nothing to train is tracked", hint="call ring.track(model=model, optimizer=optimizer)")
+            raise UsageError(
+                "no trainable parameters are tracked", hint="call ring.track(model=model, optimizer=optimizer)"
+            )
         self.loop = self._build_loop(batches, accumulation, done)
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
@@ -155,8 +159,8 @@ class Session:
         return self.loop.steps()
 
     def _build_loop(self, batches: Batches, accumulation: Accumulation, done: int) -> StepLoop:
-        """Build the step loop. Each object depends only on those that are created before it."""
-        context, tracked, bus, schedule = self.context, self.tracked, self.bus, batches.course
+        """Create the step loop and the components that it uses, in dependency order."""
+        context, tracked, bus, schedule = self.context, self.tracked, self.bus, batches.schedule
         optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
 
         # The training state.
@@ -197,7 +201,7 @@ class Session:
             export_ledger=driver.ledger.export,
         )
         restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)
-        # With `--init-from`, the initial weights are replaced, so their digest says nothing.
+        # With `--init-from`, the initial weights are replaced, so their digest is irrelevant.
         digest = 0 if context.init_from else serialization.digest(tracked) or 1
         driver.send(ev.Initialized(digest, restorer.restorable_step()))
         if done:
@@ -218,7 +222,7 @@ class Session:
             driver=driver, ring_thread=ring_thread, bus=bus, registration=registration, events=events, meter=meter
         )
 
-        inspection = Inspection(tracked, job.print_on_main_process)
+        inspection = SerializabilityCheck(tracked, job.print_on_main_process)
         inspection.listen()
         replica = Replica(
             driver=driver,
@@ -254,7 +258,7 @@ class Session:
         )
 
     def report_failure(self, error: BaseException) -> None:
-        """Publish that the script raised an exception, and at which step and slot. Each error is published once."""
+        """Publish the script's exception with the step and micro-batch in which it occurred, once per exception."""
         if self._reported is error:
             return
         self._reported, loop, worker = error, self.loop, self.context.worker
@@ -270,12 +274,12 @@ class Session:
         self._sink.post(event)
 
     def drain(self, reason: str) -> None:
-        """Leave at the next step or shard boundary. This can be called from a signal handler.
+        """Make this worker leave the job after the current step or shard. This can be called from a signal handler.
 
         Raises:
             Left: If the script is neither training nor processing a shard.
         """
-        self.leave_reason = reason or "asked to leave"
+        self.leave_reason = reason or "the worker was drained"
         if self.loop is not None:
             # The interrupted code may hold the locks that the request needs.
             request = self.loop.job.request_leave
@@ -289,7 +293,7 @@ class Session:
             self.loop.leave_loop(self.leave_reason)
 
     def finish_if_loop_was_left(self) -> None:
-        """After a ``break``, agree on the end of the run, on which the main process and evaluations depend."""
+        """If the script has left the training loop with ``break``, agree with the peers on whether the run ends."""
         if self.loop is not None and self.loop.left_early and sys.exc_info()[0] is None:
             self.leave_loop()
 
@@ -316,7 +320,7 @@ def _loss_of(result: Result) -> float | None:
 
 
 def _standalone_context() -> WorkerContext:
-    """Return the context of a single worker. No launcher has read the settings, so two of them are read here."""
+    """Return the configuration of a single worker that runs without a launcher."""
     verify = os.environ.get("REKNIT_VERIFY_WEIGHTS", "").strip().lower()
     return WorkerContext(
         endpoint=Endpoint(url=""),

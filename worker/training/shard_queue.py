@@ -23,7 +23,7 @@ _SMOOTHING = 0.2
 
 
 class Report(msgspec.Struct, frozen=True):
-    """The fields of a ``ShardsReported`` event."""
+    """A worker's progress on leased shards: which are done, failed or released, and how many more it requests."""
 
     done: tuple[Taken, ...] = ()
     failed: tuple[FailedShard, ...] = ()
@@ -32,7 +32,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class ShardQueue:
-    """Decides when to request, return and report shards. All times are monotonic seconds."""
+    """Queues this worker's leased shards, and decides when to request, release and report them."""
 
     def __init__(self) -> None:
         self.current: tuple[int, int] | None = None  # The token and the number of the shard in progress.
@@ -45,12 +45,12 @@ class ShardQueue:
         self._request_pending = False
 
     def add(self, token: int, shards: Spans) -> None:
-        """Add shards that were granted."""
+        """Queue the shards that the shards service has leased to this worker under the given fencing token."""
         self._waiting.extend((token, number) for number in ranges.numbers(shards))
         self._request_pending = False
 
     def request_again(self) -> None:
-        """Allow a new request, because the previous one may have been lost."""
+        """Allow a new request for shards, because the previous request may have been lost."""
         self._request_pending = False
 
     def begin(self, now: float) -> int | None:
@@ -61,7 +61,7 @@ class ShardQueue:
         return self.current[1]
 
     def finish(self, now: float, failure: str = "") -> tuple[int, int]:
-        """Finish the current shard, and return its token and number. A nonempty ``failure`` marks it failed."""
+        """Finish the current shard, and return its fencing token and index. A nonempty ``failure`` marks it failed."""
         assert self.current is not None
         (token, number), self.current = self.current, None
         duration = now - self._started_at
@@ -75,7 +75,7 @@ class ShardQueue:
         return token, number
 
     def report(self, now: float, *, idle: bool = False, flush: bool = False) -> Report | None:
-        """Return the report to publish now, or None if it can wait.
+        """Return a report of this worker's progress on its shards, or None if no report is due yet.
 
         Args:
             now: The current time.

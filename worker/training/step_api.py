@@ -33,10 +33,10 @@ class _Loop(Protocol):
     timeline: Timeline
 
     def after_backward(self, index: int) -> None:
-        """Notify the hooks that a backward pass has ended."""
+        """Notify the step loop's hooks that a backward pass has ended."""
 
     def micro_batches(self, step: Step) -> Generator[Any]:
-        """Yield this worker's micro-batches until the step's gradient is in place."""
+        """Yield this worker's micro-batches until the step's all-reduced gradient has been written to ``.grad``."""
 
 
 class Step:
@@ -96,7 +96,7 @@ class Step:
 
     @property
     def ends_epoch(self) -> bool:
-        """Whether this is the last step of its epoch. For a stream, read it after the micro-batch loop."""
+        """Whether this is the last step of its epoch. For an iterable dataset, read it after the micro-batch loop."""
         return self._loop.batches.ends_epoch(self.index)
 
     @property
@@ -108,8 +108,8 @@ class Step:
         """
         if self._loss is None and self._has_gradient:
             raise UsageError(
-                f"the loss of step {self.index} is not known: its gradients came without step.backward",
-                hint="call step.backward(loss) in place of loss.backward()",
+                f"the loss of step {self.index} is unknown, because the script did not call step.backward",
+                hint="call step.backward(loss) instead of loss.backward()",
             )
         return self._loss
 
@@ -123,7 +123,7 @@ class Step:
         return iterator
 
     def _record_error(self, iterator: Generator[Any]) -> Generator[Any]:
-        """Record the exception that ends the iteration, for the case that the script catches it."""
+        """Yield from ``iterator`` and record any exception, so that it can be reported if the script catches it."""
         try:
             yield from iterator
         except Exception as error:
@@ -163,15 +163,15 @@ class Step:
         """
         factor = self._recorder("step.backward").add_loss(loss, weight)
         if self._size_warning and weight is None:
-            script_misuse.tell("size", self._size_warning)
+            script_misuse.warn_once("size", self._size_warning)
         if not factor:
             return
         scaled = loss if factor == 1.0 else loss * factor
         if self.index < script_misuse.EARLY and _is_sum_reduction(loss):
-            script_misuse.tell(
+            script_misuse.warn_once(
                 "sum",
-                "the loss of a micro-batch is a sum, so the step's gradient depends on how the batch is cut; write "
-                "step.backward(loss / n, weight=n), with n the number of things that it is a sum over",
+                "the loss of a micro-batch is a sum, so the step's gradient depends on the micro-batch size; use "
+                "step.backward(loss / n, weight=n), where n is the number of summed items",
             )
         timeline = self._loop.timeline
         timeline.mark("step.forward")
@@ -205,12 +205,12 @@ class Step:
     def _recorder(self, call: str) -> SlotRecorder:
         if self._slot is None and self.complete and self._slots_without_loss and call == "step.backward":
             raise UsageError(
-                f"{call} was called when all micro-batches of step {self.index} had been read",
-                hint="compute each before the next is asked for: no list(step), nothing around it that reads ahead; "
-                "what prepares data belongs into the dataset or into collate",
+                f"{call} was called after all micro-batches of step {self.index} had been read",
+                hint="process each micro-batch before requesting the next; do not call list(step) or wrap it in a "
+                "prefetcher, and move preprocessing into the dataset or the collate function",
             )
         if self._slot is None:
-            after = "; the step's values are in step.loss and step.metrics now" if self.complete else ""
+            after = "; use step.loss and step.metrics after the loop" if self.complete else ""
             raise UsageError(
                 f"{call} was called outside the loop over the micro-batches of step {self.index}{after}",
                 hint=f"call {call} inside `for batch in step:`",
@@ -226,14 +226,13 @@ class Step:
         if self._error is None:
             raise UsageError(
                 f"the loop over the micro-batches of step {self.index} was left early",
-                hint="go through `for batch in step:` to its end, also after errors; to leave a micro-batch out write "
-                "`continue`",
+                hint="run `for batch in step:` to its end, even after errors; use `continue` to skip a micro-batch",
             )
         raise UsageError(
-            f"step {self.index} has no result, since the script has caught an error: {one_line(self._error)}",
+            f"step {self.index} has no result, because the script caught an exception: {one_line(self._error)}",
             hint=getattr(self._error, "hint", "")
-            or "let it end the script, which is started again; samples that cannot be read are left out in the dataset "
-            "or collate function",
+            or "do not catch the exception, so that the worker restarts; skip unreadable samples in the dataset or "
+            "the collate function",
         ) from self._error
 
     @property
@@ -248,7 +247,7 @@ class Step:
         return slot is not None and (slot.broken or not (slot.has_loss or slot.has_weight))
 
     def begin_slot(self, size: int, size_warning: str = "") -> None:
-        """Start a micro-batch of ``size`` samples. ``size_warning`` is printed if a loss relies on that size."""
+        """Start recording the loss and metrics of a micro-batch with ``size`` samples."""
         self._size_warning = size_warning
         self._slot = SlotRecorder(size)
 
@@ -265,7 +264,7 @@ class Step:
         metrics: Mapping[str, float],
         nonfinite: tuple[tuple[int, tuple[int, ...]], ...],
     ) -> None:
-        """Store the global loss and metrics. Without a summary, the loss remains unchanged."""
+        """Store the step's global loss and metrics. If ``summary`` is None, the loss remains unchanged."""
         if summary is not None:
             self._loss, self._has_gradient = summary.loss, summary.weight > 0
         self.metrics = dict(metrics)
@@ -298,7 +297,7 @@ class SlotRecorder:
 
     @property
     def has_weight(self) -> bool:
-        """Whether the script has passed a weight with any loss."""
+        """Whether the script has passed ``weight`` to any call of ``step.backward`` in this micro-batch."""
         return bool(self._parts) or self._zero_weight
 
     @property
@@ -313,8 +312,8 @@ class SlotRecorder:
         """
         if loss.numel() != 1:
             raise UsageError(
-                f"the loss is a tensor of shape {tuple(loss.shape)}, not one number",
-                hint="give the mean over the micro-batch: step.backward(loss.mean())",
+                f"the loss must be a scalar, got a tensor of shape {tuple(loss.shape)}",
+                hint="pass the mean over the micro-batch: step.backward(loss.mean())",
             )
         if weight is None:
             if not self._size:
@@ -325,7 +324,8 @@ class SlotRecorder:
         items = to_float("weight", weight, "argument")
         if not (math.isfinite(items) and items >= 0):
             raise UsageError(
-                f"the weight of a loss is {items:g}", hint="give how many things the loss is a mean over: 0 or more"
+                f"invalid loss weight {items:g}",
+                hint="pass the number of items over which the loss is averaged, which must be at least 0",
             )
         if not items:
             self._zero_weight = True
@@ -339,17 +339,20 @@ class SlotRecorder:
         if name in self._metrics:
             raise UsageError(
                 f"the metric {name!r} was logged twice in one micro-batch",
-                hint="log the mean over the micro-batch, once",
+                hint="log each metric only once per micro-batch, as its mean over that micro-batch",
             )
         if isinstance(value, tuple):
             if len(value) != 2:
-                raise UsageError(f"the metric {name!r} is a tuple of {len(value)}", hint="give (sum, count)")
+                raise UsageError(
+                    f"the metric {name!r} is a tuple of {len(value)} values",
+                    hint="pass either a single number or a (sum, count) pair",
+                )
             self._metrics[name] = to_float(name, value[0]), to_float(name, value[1])
         else:
             self._metrics[name] = to_float(name, value), None
 
     def report(self) -> SlotReport:
-        """Return the combined loss and metrics."""
+        """Return the loss and the metrics of the micro-batch, combined over all calls that reported them."""
         if self.broken:
             return SlotReport(None, 0.0, 0.0, {})
         if self._parts:
@@ -371,8 +374,9 @@ class SlotRecorder:
     def _check(self) -> None:
         if self._terms and len(self._parts) > 1:
             raise UsageError(
-                "of the losses of one micro-batch some have a weight and some have none",
-                hint="give each part of the micro-batch its weight; of the terms of one loss only one needs it",
+                "step.backward was called both with and without a weight in one micro-batch",
+                hint="if the calls cover separate parts of the micro-batch, pass weight= in every call; if they are "
+                "terms of one loss, add the terms and call step.backward once",
             )
 
 
@@ -410,7 +414,7 @@ def to_float(name: str, value: Any, kind: str = "metric") -> float:
         description = f"a {type(value).__name__}"
     raise UsageError(
         f"the {kind} {name!r} is {description}, not a number",
-        hint="give a float, or a tensor with one element"
+        hint="pass a float, or a tensor with one element"
         + (": the mean over the micro-batch, or (sum, count)" if kind == "metric" else ""),
     )
 
@@ -419,16 +423,19 @@ def to_sums(measured: Any, samples: int) -> Sums:
     """Convert the metrics that a ``measure`` function returned for ``samples`` samples to sums and weights."""
     if not isinstance(measured, Mapping):
         raise UsageError(
-            f"measure returned a {type(measured).__name__}, not a dict",
+            f"the evaluation function returned a {type(measured).__name__}, expected a dict",
             hint='return the means over the micro-batch: {"accuracy": 0.5}',
         )
     sums = {}
     for name, value in measured.items():
         if not isinstance(name, str):
-            raise UsageError(f"measure returned the name {name!r}, which is no text")
+            raise UsageError(f"the evaluation function returned the key {name!r}, which is not a string")
         if isinstance(value, tuple):
             if len(value) != 2:
-                raise UsageError(f"the metric {name!r} is a tuple of {len(value)}", hint="give (sum, count)")
+                raise UsageError(
+                    f"the metric {name!r} is a tuple of {len(value)} values",
+                    hint="return either a single number or a (sum, count) pair",
+                )
             sums[name] = (to_float(name, value[0]), to_float(name, value[1]))
         else:
             sums[name] = (to_float(name, value) * samples, float(samples))

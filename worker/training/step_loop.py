@@ -82,7 +82,7 @@ from .script_checks import ExceptionTracer
 from .step_api import SlotReport, Step
 
 _WAKE_BYTES = 8 << 20
-"""A larger slot is reduced while the weights are digested. With a smaller one, the threads only contend for the GIL."""
+"""The gradient size in bytes above which the all-reduce starts while the weight digest is still being computed."""
 _LEAVE_TIMEOUT = 5.0
 """Seconds that a worker which leaves early waits to be released, and again for its pending data to be sent."""
 _FINAL_CHECKPOINT_TIMEOUT = 60.0
@@ -93,7 +93,7 @@ Stage = Literal["", "before", "after", "end"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunPosition:
-    """A point between two micro-batch loops. It is equal on all workers that reach the same point of the script."""
+    """A point in the training script between two micro-batch loops, which is identified equally on all workers."""
 
     stage: Stage
     step: int  # The number of committed steps.
@@ -145,10 +145,10 @@ class StepLoop:
         self.samples: tuple[int, ...] = ()
         self.left_early = self.ended = False
         self._has_applied = False
-        self._micro_batch = batches.course.micro_batch
+        self._micro_batch = batches.schedule.micro_batch
         self._shape = flat.shape
         self._batch_digest: int | None = None  # None unless the current slot is compared with another worker's.
-        self._received: StateCopy | None = None  # A peer's state that arrived before the script began the step.
+        self._received: StateCopy | None = None  # A peer's state that arrived before the script started the step.
 
     # The outer loop.
 
@@ -157,7 +157,7 @@ class StepLoop:
         untracked = self.replica.script_state.untracked
         untracked.start()
         first = self._next_task(None)
-        assert isinstance(first, Begin), f"a run begins with {first}"
+        assert isinstance(first, Begin), f"a run must start with {first}"
         self.index = first.step
         self.driver.send(ev.LoopEntered(first.step))
         untracked.resumed(first.step)
@@ -192,10 +192,11 @@ class StepLoop:
     # The inner loop.
 
     def micro_batches(self, step: Step) -> Generator[Any]:
-        """Yield this worker's micro-batches until the step's gradient is in place."""
+        """Yield this worker's micro-batches until the step's all-reduced gradient has been written to ``.grad``."""
         if step is not self.current:
             raise UsageError(
-                f"step {step.index} is over, and with it its micro-batches", hint="go through them inside the step"
+                f"cannot iterate over the micro-batches of step {step.index}, because that step has ended",
+                hint="iterate over them before requesting the next step",
             )
         if step.complete:
             yield from self._further_pass(step)
@@ -232,7 +233,7 @@ class StepLoop:
         self.timeline.mark("step.script")
 
     def _next_task(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
-        """Wait for the next task that concerns the script, and handle those that only concern the state."""
+        """Return the next task that involves the script, after handling tasks that restore, copy or verify state."""
         while True:
             match self.driver.next_task():
                 case Restore():
@@ -261,7 +262,7 @@ class StepLoop:
                     assert_never(never)
 
     def _compute_slot(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
-        """Compute and submit one of this worker's slots. An ``orphan`` slot belonged to a worker that failed."""
+        """Compute one micro-batch and submit its gradient. ``orphan`` means that its original owner has failed."""
         started = time.monotonic()
         yield from self._run_slot(step, index, slot)
 
@@ -273,8 +274,8 @@ class StepLoop:
             if self._was_skipped(step):
                 caught = tracer.error
             else:
-                script_misuse.tell(
-                    "caught", "the script has caught an error in a micro-batch, which was computed once more"
+                script_misuse.warn_once(
+                    "caught", "the script caught an exception in a micro-batch, so the micro-batch was recomputed"
                 )
 
         self._submit_slot(step, index, slot, caught)
@@ -285,7 +286,7 @@ class StepLoop:
             self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
 
     def _run_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Generator[Any]:
-        """Yield a slot's micro-batch to the script, which runs the forward and backward passes."""
+        """Yield one micro-batch to the script, which runs the forward and backward passes."""
         batch = self._begin_slot(step, index, slot, compare=compare)
         self._follow_layout(index)
         self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch)
@@ -309,7 +310,7 @@ class StepLoop:
             hook.after_backward(index)
 
     def _submit_slot(self, step: Step, index: int, slot: int, caught: str) -> None:
-        """Hand a slot's gradients and metrics over to the ring thread. ``caught`` is the error that emptied it."""
+        """Pass a micro-batch's gradients and metrics, and any error that the script caught, to the ring thread."""
         driver = self.driver
         report = self._end_slot(step, index)
         buffer, copied = self.overlap.end(scaled=report.scale != self._micro_batch)
@@ -334,7 +335,7 @@ class StepLoop:
         self.slot, self.samples = -1, ()
 
     def _apply_result(self, step: Step, index: int, result: Result) -> None:
-        """Write the result of the all-reduce to ``.grad``, and complete the step unless another round follows."""
+        """Write an all-reduce result to ``.grad``, and complete the step unless gradient accumulation continues."""
         committed, settled, accumulation = result.of, result.of.settled, self._accumulation
         self.timeline.result(index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker)
         self.batches.applied(index, settled.lanes)
@@ -370,12 +371,12 @@ class StepLoop:
     # The parts that all kinds of slots share.
 
     def _begin_slot(self, step: Step, index: int, slot: int, *, compare: bool = False) -> Any:
-        """Reset the gradients and module buffers, seed the random generators, and return the slot's micro-batch."""
+        """Reset the gradients and module buffers, seed the random generators, and return the next micro-batch."""
         self._flat.begin_slot()
         self.index, self.slot, self.samples = index, slot, self.batches.samples(index, slot)
         long_seek = self.batches.far(index, slot)
         if long_seek:  # A worker in this phase is not considered hung.
-            self.driver.enter("learn")
+            self.driver.enter("sync")
         batch = self.batches.fetch(index, slot)
         if long_seek:
             self.driver.enter("compute")
@@ -383,7 +384,7 @@ class StepLoop:
         # The script can modify the batch, so a slot that is selected for comparison later must be computed again.
         compare = compare or self.driver.is_audited(index, slot)
         self._batch_digest = content_digest.digest(batch) if compare else None
-        step.begin_slot(self.batches.size, self.batches.doubt)
+        step.begin_slot(self.batches.size, self.batches.size_warning)
         return batch
 
     def _was_skipped(self, step: Step) -> bool:
@@ -402,7 +403,7 @@ class StepLoop:
         return report
 
     def _follow_layout(self, index: int) -> None:
-        """Propagate a change of the flat layout, for example after the script has unfrozen a layer."""
+        """Notify the ring if the gradient buffer layout has changed, for example because a layer was unfrozen."""
         if self._flat.shape is self._shape:
             return
         self._shape = self._flat.shape
@@ -418,8 +419,8 @@ class StepLoop:
             difference = flat_layout.schema_difference(shape.schema, previous.schema)
             raise UnsupportedInRingMode(
                 f"the micro-batches of step {index} differ: {difference}",
-                hint="what is frozen or trained, and the size of buffers that are saved, must be alike in all "
-                "micro-batches of a step",
+                hint="all micro-batches of a step must train the same parameters, and persistent buffers must keep "
+                "their shapes",
             )
 
     def _pack(self, buffer: Buffer, slot: int, report: SlotReport, copied: Sequence[bool] = ()) -> None:
@@ -436,7 +437,7 @@ class StepLoop:
     # Redundant computation.
 
     def _compute_redundant_slot(self, step: Step, index: int, slot: int) -> Generator[Any]:
-        """Compute a slot only to compare its digests with those of the worker that owns it."""
+        """Compute a micro-batch redundantly, only to compare its digests and detect silent data corruption."""
         batch = self._begin_slot(step, index, slot)
         self.timeline.fetched(slot)
         if self.batches.size:
@@ -451,7 +452,7 @@ class StepLoop:
         self.slot, self.samples = -1, ()
 
     def _submit_digests(self, index: int, slot: int, buffer: Buffer, caught: str = "") -> None:
-        """Report the digests of a slot. A caught error that is not known to be common makes the peers compute it."""
+        """Report the data and gradient digests of a micro-batch, and any error that the script caught in it."""
         gradient = gradient_digest(self._flat.shape, buffer)
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
@@ -466,10 +467,10 @@ class StepLoop:
         """
         if step.rounds > 1:
             raise UsageError(
-                f"step {step.index} took {step.rounds} rounds, and its micro-batches were asked for again",
-                hint="a step that is gone through several times (L-BFGS, SAM) takes one round: no accumulate",
+                f"cannot iterate over step {step.index} again, because it accumulated {step.rounds} rounds",
+                hint="do not use accumulate with optimizers that evaluate a step several times, such as L-BFGS or SAM",
             )
-        index, flat, used = step.index, self._flat, self.batches.course.used(step.index)
+        index, flat, used = step.index, self._flat, self.batches.schedule.used(step.index)
         self.replica.tracked.settings.before_micro_batches()
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
@@ -517,7 +518,7 @@ class StepLoop:
     # The end of the run. All workers that finish it have the state after the last committed step.
 
     def _finish_after_last_step(self) -> None:
-        """Serve joining workers until all workers have the last result. Raise ``Interrupted`` after a stop request."""
+        """Wait until all workers have finished the run. Raise ``Interrupted`` if the run was stopped early."""
         driver = self.driver
         self._begin_finishing()
         while not isinstance(task := self._next_task(None), Done):
@@ -526,7 +527,7 @@ class StepLoop:
             self.replica.begin_step(task.step)
         self._finish()
         ended_by_itself = driver.state.ended_by or driver.state.data_exhausted
-        if driver.state.total < self.batches.course.steps and (self.driver.state.stopping or not ended_by_itself):
+        if driver.state.total < self.batches.schedule.steps and (self.driver.state.stopping or not ended_by_itself):
             _interrupt_script()
 
     def leave_loop(self, leave_reason: str) -> None:
@@ -540,7 +541,7 @@ class StepLoop:
             return
         if self.job.bus is None or self.current is None:
             if self.current is None:
-                self.job.request_leave("its script has begun no step")
+                self.job.request_leave("its script did not start a step")
             self.job.flush(_LEAVE_TIMEOUT)
             self.ended = True
             return
@@ -568,7 +569,10 @@ class StepLoop:
 
         # The peers have already committed further steps.
         if not driver.state.leave_reason:
-            reason = f"the script left its loop after step {self.index - 1} here, and goes on elsewhere"
+            reason = (
+                f"the script left its training loop after step {self.index - 1} on this worker, but continues on "
+                "other workers"
+            )
             print_notice(reason)
             self.job.request_leave(reason)
         self.job.wait_until_released(_LEAVE_TIMEOUT)
@@ -582,8 +586,8 @@ class StepLoop:
         if self.driver.state.stopping:
             return Interrupted("the run was stopped")
         reason = (
-            f"the run ended after step {total - 1}, where the script left its loop on {', '.join(sorted(workers))}; "
-            "here it did not, so what it does after the loop is done there"
+            f"the run ended after step {total - 1}, because the script left its training loop on "
+            f"{', '.join(sorted(workers))}. This worker exits without running the code after the loop"
         )
         print_notice(reason)
         return Left(reason)
@@ -625,28 +629,30 @@ class StepLoop:
         """Return those of the given parameters, or of all trained ones, that have a gradient from this step."""
         if not self._has_applied or (self.current is not None and not self.current.complete):
             raise UsageError(
-                "the gradient of the step is not in place yet",
+                "the gradient of the step is not available yet",
                 hint="clip after the loop over the micro-batches, before optimizer.step()",
             )
         return [p for p in (self._flat.parameters if parameters is None else parameters) if p.grad is not None]
 
     def position(self) -> RunPosition:
-        """Return the script's position, or raise a ``UsageError`` if it is at a point that not all workers reach."""
+        """Return the script's position in the run. Raise ``UsageError`` before the first step or in a micro-batch."""
         if self.slot >= 0:
             raise UsageError(
                 f"ring.evaluate was called inside the loop over the micro-batches of step {self.index}",
-                hint="workers have different numbers of micro-batches: call it between two steps, or after the last",
+                hint="call it between two steps or after the last one, because workers have different numbers of "
+                "micro-batches",
             )
         if not self.stage:
             raise UsageError(
                 "ring.evaluate was called before the first step",
-                hint="call it in the loop over the steps, or after it: before it a joiner has other weights",
+                hint="call it in or after the loop over the steps; before the loop, a joining worker does not have "
+                "the current weights",
             )
         committed = self.driver.state.total if self.stage == "end" else self.replica.position
         return RunPosition(self.stage, committed, self.replica.chain)
 
     def report_busy(self, samples: tuple[int, ...] = ()) -> None:
-        """Make heartbeats and failure reports show that this worker has started to work on these samples."""
+        """Make heartbeats and failure reports show that this worker is evaluating the given samples."""
         self.raise_if_ended()
         self.samples = samples
         self.driver.enter("evaluate")
@@ -657,7 +663,7 @@ class StepLoop:
         self.driver.enter("reduce")
 
     def report_back_in_script(self) -> None:
-        """Undo :meth:`report_busy`."""
+        """Make heartbeats show that this worker has returned to the script's own code after :meth:`report_busy`."""
         self.samples = ()
         self.driver.enter("finish" if self.stage == "end" else "user")
 
@@ -677,11 +683,11 @@ def _is_finite(loss: float | None) -> bool:
 
 
 def _add_slot(total: Buffer, buffer: Buffer, chunks: Sequence[flat_layout.Chunk]) -> Buffer:
-    """Add a slot's flat buffer to ``total`` in place, in the same way as the all-reduce does."""
+    """Add a micro-batch's flat gradient buffer to ``total`` in place, in the same way as the all-reduce does."""
     if len(total) != len(buffer):
         raise UnsupportedInRingMode(
-            "the micro-batches of a further pass train different parameters",
-            hint="freeze and unfreeze between two passes, not inside one",
+            "the micro-batches of an additional pass train different parameters",
+            hint="freeze and unfreeze parameters between two passes over the step, not during a pass",
         )
     for chunk in chunks:
         part = total[chunk.start : chunk.end]

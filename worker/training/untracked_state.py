@@ -28,14 +28,14 @@ from reknit.runtime.formatting import some
 from reknit.worker.data import random_generators
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import is_user_class, walk
-from reknit.worker.process.script_snapshot import is_the_users
+from reknit.worker.process.script_snapshot import is_user_file
 from reknit.worker.state.serializability_check import belongs
 from reknit.worker.state.tracked import Tracked
 
 from .hooks import StepHook
 
 MAX_NAMES = 8
-"""The number of names that a message lists."""
+"""The maximum number of variable names that a warning lists."""
 TRACK_HINT = "keep such values in a reknit.Values object and pass it to ring.track"
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, enum.Enum, np.generic)
 _CONTAINERS = (dict, list, tuple, SimpleNamespace, argparse.Namespace)
@@ -63,7 +63,7 @@ def _script_variables() -> dict[str, Any]:
 
 
 def check_script(tracked: Tracked, *, init_from: bool) -> dict[str, torch.Tensor]:
-    """Check the script's variables before the first step. See :func:`check_optimizers` for the result."""
+    """Check that the script tracks its optimizers, and return the untracked parameters that they update."""
     script = _script_variables()
     untracked_parameters = check_optimizers(tracked, script)
     if init_from and (modules := untracked_modules(tracked, script)):
@@ -108,7 +108,8 @@ def check_optimizers(tracked: Tracked, script: Mapping[str, Any]) -> dict[str, t
         listed = ", ".join(f"{path} ({kind})" for path, kind in missing.items())
         arguments = ", ".join(re.sub(r"\W", "_", path) + "=…" for path in missing)
         raise UsageError(
-            f"the script does not track {listed}, so joining workers and resumed runs would start with other state",
+            f"the script does not track {listed}, so joining workers and resumed runs would start with a "
+            "different state",
             hint=f"call ring.track({arguments}) before ring.steps, or delete the object if it is not used",
         )
     return foreign
@@ -125,7 +126,7 @@ def untracked_modules(tracked: Tracked, script: Mapping[str, Any]) -> list[str]:
 
 
 class ChangeDetector:
-    """Finds the variables whose values differ from those before the first step.
+    """Finds the script's variables whose values have changed since the start of training.
 
     Variables that are first assigned inside the step loop, such as the batch and the loss, are ignored. The comparison
     is shallow, so it can miss a change.
@@ -151,7 +152,7 @@ class ChangeDetector:
 
     @property
     def changed(self) -> list[str]:
-        """All variables that :meth:`compare` has found."""
+        """The names of all script variables that :meth:`compare` has found to change between steps."""
         return _outermost(self._changed)
 
     def _fingerprints(self, values: Mapping[str, Any]) -> dict[str, object]:
@@ -165,7 +166,7 @@ class ChangeDetector:
 
 
 class UntrackedVariables(StepHook):
-    """Names the untracked variables of a script that change between steps.
+    """Detects script variables that change between steps but were not passed to ``ring.track``.
 
     A worker that skips steps, because the run was resumed or the worker received a peer's state, has outdated values of
     these variables and prints a warning. Snapshots and checkpoints carry the names, so that the warning also covers a
@@ -187,24 +188,24 @@ class UntrackedVariables(StepHook):
         self._generators = {
             path: random_generators.kind_of(value)
             for path, value in _named(script, 2, _is_user_data)
-            if random_generators.is_seedable(value) and id(value) not in ignored
+            if random_generators.kind_of(value) and id(value) not in ignored
         }
 
     def after_step(self, _step: int) -> None:
-        """Check the variables if that is due."""
+        """Check the script's untracked variables for changes after steps 1, 2, 4, 8 and so on."""
         self._steps_done += 1
         if is_check_due(self._steps_done):
             self.check()
 
     def generator_names(self) -> list[str]:
-        """Describe the generators that are not reseeded, for a message about a slot that is not reproducible."""
+        """Return the names of the script's random generators that are not reseeded, for use in error messages."""
         return [f"the script's {path} ({kind})" for path, kind in self._generators.items()]
 
     def check(self) -> list[str]:
         """Compare the script's variables with their initial values, and return all that are known to change."""
         names = self._detector.compare(_script_variables())
         for path in filter(self._generators.__contains__, names):
-            script_misuse.tell(
+            script_misuse.warn_once(
                 f"generator {path}",
                 f"warning: the script draws from the random generator {path}, which is not tracked, so the results "
                 "can depend on the number of workers and on failures. Pass it to ring.track, which reseeds it for "
@@ -215,7 +216,7 @@ class UntrackedVariables(StepHook):
         return sorted({*self._detector.changed, *self._warned})
 
     def resumed(self, step: int, changed: Collection[str] = ()) -> None:
-        """Record that the worker continues at `step`, with a state whose writer saw the variables `changed` change."""
+        """Record that this worker resumes at `step`, and warn about the untracked variables that are now outdated."""
         self._resumed_step = step
         self._warn([*changed, *self._detector.changed])
 
@@ -223,19 +224,19 @@ class UntrackedVariables(StepHook):
         if new := sorted(set(names) - self._warned - self._generators.keys()):
             self._warned.update(new)
             listed = some(new, MAX_NAMES)
-            script_misuse.tell(
+            script_misuse.warn_once(
                 f"untracked {listed}",
                 f"this worker continues at step {self._resumed_step} with outdated values of untracked variables that "
                 f"change between steps: {listed}. If the results depend on them, {TRACK_HINT}",
             )
 
     def names(self) -> str:
-        """Return the names that were found so far, for use in a message."""
+        """Return the names of the untracked variables that are known to change, formatted for a message."""
         return some(self._detector.changed, MAX_NAMES)
 
 
 def is_check_due(steps_done: int) -> bool:
-    """Return whether to compare variables after this many steps. Checks become rarer, so that their cost vanishes."""
+    """Return whether to check the script's variables for changes, which happens after 1, 2, 4, 8, ... steps."""
     return steps_done > 0 and steps_done.bit_count() == 1
 
 
@@ -243,7 +244,7 @@ def warn_not_restored(names: Collection[str]) -> None:
     """Warn that a checkpoint contains values that nothing in the script loads."""
     if names:
         listed = ", ".join(sorted(names))
-        script_misuse.tell(
+        script_misuse.warn_once(
             f"not restored {listed}",
             f"the checkpoint contains values that are not restored: {listed}. "
             "They keep the values that the script gives them",
@@ -258,14 +259,14 @@ def _named(
 
 
 def _outermost(paths: Collection[str]) -> list[str]:
-    """Return the paths in sorted order, without those that are inside another one."""
+    """Return the dotted paths in sorted order, omitting any path whose parent is also listed."""
     return sorted(path for path in paths if not any(path[:n] in paths for n, char in enumerate(path) if char == "."))
 
 
 def _is_user_data(value: Any) -> bool:
     """Return whether the attributes or items of an object belong to the script, rather than to a library."""
     if isinstance(value, FunctionType):  # Its closure can hold a counter.
-        return is_the_users(value.__code__.co_filename)
+        return is_user_file(value.__code__.co_filename)
     return isinstance(value, (*_CONTAINERS, torch.nn.Module)) or is_user_class(type(value))
 
 

@@ -4,54 +4,60 @@ from __future__ import annotations
 
 import msgspec
 
-from reknit.events import Event, JobStopAsked
+from reknit.events import Event, JobStopRequested
 from reknit.runtime.errors import MALFORMED, UsageError
 from reknit.status import requests
 from reknit.status.status import Status
 
-FROM_PAGE = "asked on the page"
-LONGEST = 7 * 86400.0  # seconds of a silence
+FROM_DASHBOARD = "requested on the dashboard"
+MAX_SILENCE = 7 * 86400.0  # Maximum duration of a silence, in seconds.
 
 
-class Asked(msgspec.Struct, frozen=True):
-    """The body of a request."""
+class ActionRequest(msgspec.Struct, frozen=True):
+    """The JSON body of a request for a dashboard action."""
 
     job: str
-    what: str  # `drain`, `scale`, `checkpoint`, `stop` or `silence`
-    target: str = ""  # of a drain: a node or a worker; of a silence: what the alert is about
-    workers: int = 0  # of a scale
-    alert: str = ""  # of a silence: its name
-    seconds: float = 0.0  # of a silence: how long
+    action: str  # `drain`, `scale`, `checkpoint`, `stop` or `silence`.
+    target: str = ""  # The node or worker to drain, or the subject of the alert to silence.
+    workers: int = 0  # The number of workers to scale to.
+    alert: str = ""  # The name of the alert to silence.
+    seconds: float = 0.0  # The duration of the silence.
 
 
-def event_of(asked: Asked, status: Status, now: float) -> tuple[Event, str]:
-    """Return what is said to the log, and to whom asked; a UsageError if it makes no sense.
+def event_of(request: ActionRequest, status: Status, now: float) -> tuple[Event, str]:
+    """Return the event that carries out a dashboard action, and a confirmation message for the user.
 
-    `now`: seconds since the epoch by the broker's clock.
+    Args:
+        request: The requested action.
+        status: The current status of the job.
+        now: Unix time on the broker's clock.
+
+    Raises:
+        UsageError: If the job is not running, or the action is unknown or invalid.
     """
     if status.finished is not None:
-        raise UsageError(f"job {status.job!r} is over: {status.finished.outcome}")
+        raise UsageError(f"job {status.job!r} has already finished: {status.finished.outcome}")
     if status.spec is None or status.interrupted:
-        raise UsageError(f"nobody runs job {status.job!r} now")
-    match asked.what:
+        raise UsageError(f"job {status.job!r} is not running")
+    match request.action:
         case "drain":
-            return requests.drain(status, asked.target, FROM_PAGE), f"{asked.target} is asked to leave"
+            return requests.drain(status, request.target, FROM_DASHBOARD), f"Draining {request.target}."
         case "scale":
-            return requests.scale(status, asked.workers), f"asked for {asked.workers} workers"
+            return requests.scale(status, request.workers), f"Scaling to {request.workers} workers."
         case "checkpoint":
-            return requests.checkpoint(status, FROM_PAGE), "a checkpoint is asked for"
+            return requests.checkpoint(status, FROM_DASHBOARD), "Checkpoint requested."
         case "stop":
-            return JobStopAsked(reason=FROM_PAGE), "the run is asked to stop, after a last checkpoint"
+            return JobStopRequested(reason=FROM_DASHBOARD), "Stopping the run after a final checkpoint."
         case "silence":
-            seconds = min(max(asked.seconds, 0.0), LONGEST)
-            event = requests.silence(asked.alert, asked.target, seconds=seconds, now=now, reason=FROM_PAGE)
-            return event, f"{asked.alert} is silenced"
-    raise UsageError(f"there is no action {asked.what!r}")
+            seconds = min(max(request.seconds, 0.0), MAX_SILENCE)
+            event = requests.silence(request.alert, request.target, seconds=seconds, now=now, reason=FROM_DASHBOARD)
+            return event, f"Silenced {request.alert}."
+    raise UsageError(f"unknown dashboard action {request.action!r}")
 
 
-def read(body: bytes) -> Asked:
-    """Read a request's body; a UsageError if it is none."""
+def read(body: bytes) -> ActionRequest:
+    """Parse the JSON body of an action request, and raise `UsageError` if it is malformed."""
     try:
-        return msgspec.json.decode(body, type=Asked)
+        return msgspec.json.decode(body, type=ActionRequest)
     except MALFORMED as error:
-        raise UsageError(f"not understood: {error}") from error
+        raise UsageError(f"invalid request: {error}") from error

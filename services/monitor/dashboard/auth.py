@@ -16,7 +16,10 @@ from reknit.runtime.errors import UsageError
 
 
 def token_from(name: str) -> str:
-    """Return the token in the file ``name``, and create the file if it is missing. An empty name gives no token."""
+    """Read the dashboard's access token from the file ``name``, creating the file with a random token if needed.
+
+    Returns an empty string if ``name`` is empty.
+    """
     if not name:
         return ""
     file = Path(name)
@@ -26,42 +29,48 @@ def token_from(name: str) -> str:
         found = file.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(
-            f"the token file {file} cannot be read: {error}", hint="the monitor's user must be able to"
+            f"cannot read the token file {file}: {error}",
+            hint="make the file readable by the user that runs the monitor",
         ) from error
     if not found:
-        raise UsageError(f"the token file {file} is empty", hint="put a long random text into it, or remove it")
+        raise UsageError(
+            f"the token file {file} is empty",
+            hint="write a long random string to the file, or delete the file to generate a new token",
+        )
     return found
 
 
 def allows(token: str, headers: Mapping[str, str]) -> bool:
-    """True if a request brings the token, and comes from the page itself or from no page at all.
+    """Return whether an HTTP request has the dashboard's access token and does not come from another website.
 
-    It is in a header of its own, so another site's page cannot send it even if a browser would add cookies.
+    The token is sent in the `Authorization` header, which browsers do not add to cross-site requests automatically.
     """
-    said = headers.get("authorization", "").removeprefix("Bearer ")
+    presented = headers.get("authorization", "").removeprefix("Bearer ")
     site = headers.get("sec-fetch-site", "none")
-    return bool(token) and site in ("same-origin", "none") and hmac.compare_digest(said.encode(), token.encode())
+    return bool(token) and site in ("same-origin", "none") and hmac.compare_digest(presented.encode(), token.encode())
 
 
 def only_with_token(app: ASGIApp, token: str) -> ASGIApp:
-    """In a secured cluster: nothing but the page's own files and the probes is shown without the token.
+    """Wrap `app` so that everything except static files and health probes requires the access token.
 
-    A browser cannot add a header to a stream of events, so `/login` gives it a cookie, which is good for looking only.
+    This middleware is used in secured clusters. A browser cannot add headers to an `EventSource` request, so `/login`
+    sets a cookie that grants read-only access.
     """
     proof = hmac.digest(token.encode(), b"looks", "sha256").hex()
-    name, value = f"reknit-{proof[:8]}", proof[8:]  # all ports of a host share their cookies
+    # The name is unique because all ports of a host share their cookies.
+    name, value = f"reknit-{proof[:8]}", proof[8:]
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         request, path = Request(scope), scope["path"]
         by_cookie = {**request.headers, "authorization": request.cookies.get(name, "")}
-        known = bool(token) and (allows(token, request.headers) or allows(value, by_cookie))
-        answer = app
-        if not known and path not in ("/", "/livez", "/readyz") and not path.startswith("/page/"):
-            answer = PlainTextResponse("this needs the page's token", 401)
+        authorized = bool(token) and (allows(token, request.headers) or allows(value, by_cookie))
+        handler = app
+        if not authorized and path not in ("/", "/livez", "/readyz") and not path.startswith("/page/"):
+            handler = PlainTextResponse("the dashboard's access token is required", 401)
         elif path == "/login":
-            welcome = Response(status_code=204, headers={"Cache-Control": "no-store"})
-            welcome.set_cookie(name, value, httponly=True, samesite="strict")
-            answer = welcome
-        await answer(scope, receive, send)
+            response = Response(status_code=204, headers={"Cache-Control": "no-store"})
+            response.set_cookie(name, value, httponly=True, samesite="strict")
+            handler = response
+        await handler(scope, receive, send)
 
     return guarded

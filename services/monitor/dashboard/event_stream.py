@@ -1,6 +1,6 @@
 """Streams the snapshot of a job to browsers as server-sent events: first in full, and then as patches.
 
-All browsers that look at one job share its snapshots: they are made only while somebody looks, and once for all.
+Snapshots are computed only while a browser is connected, and are shared by all browsers that display the same job.
 """
 
 from __future__ import annotations
@@ -12,75 +12,78 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
-EVERY = 0.25  # seconds between two looks for something new
-SHARE = 0.05  # of the processor that making snapshots may take: in a large job they are made less often
+UPDATE_INTERVAL = 0.25  # Minimum number of seconds between two snapshots.
+MAX_CPU_FRACTION = 0.05  # Maximum fraction of CPU time spent on snapshots. Large jobs are therefore updated less often.
 KEEP_ALIVE = 15.0
-_PATCHES = 20  # newest ones, for browsers that were held up
+_MAX_PATCHES = 20  # Number of recent patches that are kept for slow clients.
 
 
 class JobStream:
-    """The snapshots of one job.
+    """Tracks the latest dashboard snapshot of one job, and the patches between recent snapshots.
 
     Args:
-        snapshot: makes one of now; empty if there is no job yet.
-        jobs: gives the state of each job, by name.
+        snapshot: Returns the current snapshot, which is empty if the job does not exist yet.
+        jobs: Returns the state of each job, by name.
     """
 
     def __init__(self, snapshot: Callable[[], dict[str, Any]], jobs: Callable[[], Mapping[str, str]]) -> None:
         self._snapshot, self._jobs = snapshot, jobs
-        self._whole: dict[str, Any] = {}
-        self._number = 0
-        self._patches: deque[tuple[int, str]] = deque(maxlen=_PATCHES)
+        self._current: dict[str, Any] = {}
+        self._version = 0
+        self._patches: deque[tuple[int, str]] = deque(maxlen=_MAX_PATCHES)
         self._next = 0.0
 
-    def look(self, now: float) -> None:
-        """Make a new snapshot if it is time."""
+    def refresh(self, now: float) -> None:
+        """Recompute the data that the dashboard displays for the job, unless it was computed very recently."""
         if now < self._next:
             return
-        began = time.perf_counter()
-        whole = {"jobs": dict(self._jobs())} | self._snapshot()
-        news = patch(self._whole, whole)
-        if news:
-            self._number += 1
-            self._whole = whole
-            self._patches.append((self._number, json.dumps(news)))
-        self._next = now + max(EVERY, (time.perf_counter() - began) / SHARE) - 0.01
+        started = time.perf_counter()
+        current = {"jobs": dict(self._jobs())} | self._snapshot()
+        changes = patch(self._current, current)
+        if changes:
+            self._version += 1
+            self._current = current
+            self._patches.append((self._version, json.dumps(changes)))
+        self._next = now + max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION) - 0.01
 
     def since(self, number: int) -> tuple[int, list[str]]:
-        """Return the newest number, and the messages that bring a browser there that has everything up to `number`."""
-        if number == self._number:
+        """Return the latest version of the dashboard data, and the server-sent events for a client at `number`."""
+        if number == self._version:
             return number, []
         missing = [text for n, text in self._patches if n > number]
-        if number == 0 or len(missing) < self._number - number:
-            return self._number, [f"event: whole\ndata: {json.dumps(self._whole)}\n\n"]
-        return self._number, [f"event: patch\ndata: {text}\n\n" for text in missing]
+        if number == 0 or len(missing) < self._version - number:
+            return self._version, [f"event: whole\ndata: {json.dumps(self._current)}\n\n"]
+        return self._version, [f"event: patch\ndata: {text}\n\n" for text in missing]
 
 
 async def messages(stream: JobStream, clock: Callable[[], float]) -> AsyncIterator[str]:
-    """Send what is new, and a comment now and then so that the line stays open."""
-    number, quiet = 0, 0.0
+    """Yield the server-sent events of a job, with periodic keep-alive comments while nothing changes."""
+    number, idle_seconds = 0, 0.0
     while True:
-        stream.look(clock())
-        number, news = stream.since(number)
-        for text in news:
+        stream.refresh(clock())
+        number, changes = stream.since(number)
+        for text in changes:
             yield text
-        quiet = 0.0 if news else quiet + EVERY
-        if quiet >= KEEP_ALIVE:
-            yield ": still here\n\n"
-            quiet = 0.0
-        await asyncio.sleep(EVERY)
+        idle_seconds = 0.0 if changes else idle_seconds + UPDATE_INTERVAL
+        if idle_seconds >= KEEP_ALIVE:
+            yield ": keep-alive\n\n"
+            idle_seconds = 0.0
+        await asyncio.sleep(UPDATE_INTERVAL)
 
 
 def patch(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what makes `after` of `before`, empty if they are equal; neither may hold None, which means gone."""
-    news: dict[str, Any] = {name: None for name in before if name not in after}
+    """Return the JSON merge patch (RFC 7386) that turns `before` into `after`.
+
+    The patch is empty if the two are equal. Neither may contain None, which marks a deleted key in a patch.
+    """
+    changes: dict[str, Any] = {name: None for name in before if name not in after}
     for name, value in after.items():
         old = before.get(name)
         if old is value:
             continue
         if isinstance(value, dict) and isinstance(old, dict):
             if part := patch(old, value):
-                news[name] = part
+                changes[name] = part
         elif name not in before or old != value:
-            news[name] = value
-    return news
+            changes[name] = value
+    return changes

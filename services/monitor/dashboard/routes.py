@@ -1,14 +1,14 @@
 """The HTTP routes of the dashboard.
 
-| path | what |
+| Path | Response |
 |---|---|
-| `/`, `/page/…` | the page's files |
-| `/stream?job=` | server-sent events: `whole`, then `patch` after `patch` |
-| `/charts?job=&since=&until=&most=` | curves of the present run, as columns |
-| `/change?job=&generation=` | the spans of one change of the world |
-| `/runs?job=` | the loss of each run along its steps |
-| `/output?job=&worker=` | the newest lines that a worker wrote; needs the token |
-| `POST /ask` | drain, scale, checkpoint, stop, silence; needs the token |
+| `/`, `/page/…` | The static files. |
+| `/stream?job=` | Server-sent events: one `whole` snapshot, followed by `patch` events. |
+| `/charts?job=&since=&until=&most=` | The time series of the current run, as columns. |
+| `/change?job=&generation=` | The spans of one membership change. |
+| `/runs?job=` | The loss of each run, by step. |
+| `/output?job=&worker=` | The latest output of a worker. Requires the token. |
+| `POST /ask` | Requests a drain, scale, checkpoint, stop or silence. Requires the token. |
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from starlette.routing import Route
 
 from reknit.bus.bus import Bus
 from reknit.config.home import Home
-from reknit.config.worker_log_tail import newest_lines, service_of
+from reknit.config.worker_log_tail import read_tail, service_of
 from reknit.events import Event
 from reknit.runtime.errors import ReknitError
 from reknit.services.monitor.state import View
@@ -46,35 +46,35 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
-MOST_STREAMS = 16  # jobs whose newest snapshot is kept, for the next browser
+MAX_STREAMS = 16  # Maximum number of jobs whose latest snapshot is cached.
 _LIVE = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Jobs:
-    """What the page may know and do."""
+    """The interface through which the dashboard reads and controls jobs."""
 
-    views: Callable[[], Mapping[str, View]]  # every job
-    clock: Callable[[], float]  # as the views' times
-    token: str = ""  # empty: nobody may act, or read output
-    publish: Callable[[str, Event], Awaitable[object]] | None = None  # None: the jobs are only read
-    output: Callable[[View, str], Awaitable[str]] | None = None  # what a worker wrote last
-    live: bool = True  # False: they are known from the log alone, nobody runs them
-    secured: bool = False  # looking needs the token too
+    views: Callable[[], Mapping[str, View]]  # Returns the state of each job, by name.
+    clock: Callable[[], float]  # Returns the time on the clock that the views use.
+    token: str = ""  # The access token. If it is empty, actions and worker output are disabled.
+    publish: Callable[[str, Event], Awaitable[object]] | None = None  # None if the dashboard is read-only.
+    output: Callable[[View, str], Awaitable[str]] | None = None  # Returns the latest output of a worker.
+    live: bool = True  # False if the jobs are not running, and only their event log is available.
+    secured: bool = False  # Whether viewing also requires the token.
 
 
 def routes(jobs: Jobs) -> list[Route]:
-    """Return the page's routes."""
-    page = _Handlers(jobs)
+    """Return the HTTP routes of the dashboard."""
+    handlers = _Handlers(jobs)
     return [
-        Route("/", page.file),
-        Route("/page/{name:path}", page.file),
-        Route("/stream", page.stream),
-        Route("/charts", page.charts),
-        Route("/change", page.change),
-        Route("/runs", page.runs),
-        Route("/output", page.output),
-        Route("/ask", page.ask, methods=["POST"]),
+        Route("/", handlers.file),
+        Route("/page/{name:path}", handlers.file),
+        Route("/stream", handlers.stream),
+        Route("/charts", handlers.charts),
+        Route("/change", handlers.change),
+        Route("/runs", handlers.runs),
+        Route("/output", handlers.output),
+        Route("/ask", handlers.ask, methods=["POST"]),
     ]
 
 
@@ -83,9 +83,9 @@ class _Handlers:
         self._jobs = jobs
         self._streams: dict[str, JobStream] = {}
         self._files = {
-            f"{folder}{file.name}": (file.read_bytes(), mimetypes.guess_type(file.name)[0] or "text/plain")
-            for folder, place in (("", "static"), ("vendor/", "static/vendor"))
-            for file in files("reknit.services.monitor.dashboard").joinpath(place).iterdir()
+            f"{prefix}{file.name}": (file.read_bytes(), mimetypes.guess_type(file.name)[0] or "text/plain")
+            for prefix, directory in (("", "static"), ("vendor/", "static/vendor"))
+            for file in files("reknit.services.monitor.dashboard").joinpath(directory).iterdir()
             if file.is_file()
         }
 
@@ -96,9 +96,9 @@ class _Handlers:
         return Response(data, media_type=kind, headers=_HEADERS)
 
     def _find(self, job: str) -> View | None:
-        """Return a job; without a name the one that began last, whichever that is now."""
+        """Return the state of the named job, or of the most recently started job if the name is empty."""
         views = self._jobs.views()
-        return views.get(job) if job else max(views.values(), key=lambda view: view.history.began, default=None)
+        return views.get(job) if job else max(views.values(), key=lambda view: view.history.started, default=None)
 
     def _snapshot(self, job: str) -> dict[str, Any]:
         view = self._find(job)
@@ -110,10 +110,10 @@ class _Handlers:
     def _view(self, request: Request) -> View:
         view = self._find(request.query_params.get("job", ""))
         if view is None:
-            raise HTTPException(404, "there is no such job")
+            raise HTTPException(404, "job not found")
         return view
 
-    # ------------------------------------------------------------------------------------------------- to look at
+    # ---------------------------------------------------------------------------------------------- Read-only routes
 
     async def stream(self, request: Request) -> Response:
         job = request.query_params.get("job", "")
@@ -121,18 +121,18 @@ class _Handlers:
             self._view(request)
         stream = self._streams.get(job)
         if stream is None:
-            if len(self._streams) >= MOST_STREAMS:  # whoever listens to the oldest one keeps it
+            if len(self._streams) >= MAX_STREAMS:  # Clients that use the evicted stream keep their reference to it.
                 self._streams.pop(next(iter(self._streams)))
             stream = self._streams[job] = JobStream(lambda: self._snapshot(job), self._states)
         return StreamingResponse(messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_LIVE)
 
     async def charts(self, request: Request) -> Response:
-        asked = request.query_params
+        query = request.query_params
         try:
-            since, until = float(asked.get("since", 0)), float(asked.get("until", math.inf))
-            most = int(asked.get("most", 600))
+            since, until = float(query.get("since", 0)), float(query.get("until", math.inf))
+            most = int(query.get("most", 600))
         except ValueError:
-            raise HTTPException(400, "since, until and most are numbers") from None
+            raise HTTPException(400, "the parameters 'since', 'until' and 'most' must be numbers") from None
         return JSONResponse(curves(self._view(request).history, since, until, most), headers=_LIVE)
 
     async def change(self, request: Request) -> Response:
@@ -144,55 +144,59 @@ class _Handlers:
         view = self._view(request)
         return JSONResponse(runs(view.history, view.status), headers=_LIVE)
 
-    # -------------------------------------------------------------------------------------- for who has the token
+    # --------------------------------------------------------------------------------- Routes that require the token
 
     async def output(self, request: Request) -> Response:
         self._check(request)
         view, worker = self._view(request), request.query_params.get("worker", "")
         if worker not in view.status.workers or self._jobs.output is None:
-            raise HTTPException(404, "there is no such worker")
+            raise HTTPException(404, "worker not found")
         return Response(await self._jobs.output(view, worker), media_type="text/plain", headers=_LIVE)
 
     async def ask(self, request: Request) -> Response:
         self._check(request)
         if self._jobs.publish is None:
-            return JSONResponse({"error": "this page shows the log of a job: nobody runs it"}, 409)
+            return JSONResponse({"error": "the dashboard is read-only because the job is not running"}, 409)
         try:
-            asked = read(await request.body())
-            view = self._jobs.views().get(asked.job)
+            action = read(await request.body())
+            view = self._jobs.views().get(action.job)
             if view is None:
-                raise HTTPException(404, "there is no such job")
-            event, said = event_of(asked, view.status, self._jobs.clock() + view.ahead)
-            await self._jobs.publish(asked.job, event)
+                raise HTTPException(404, "job not found")
+            event, message = event_of(action, view.status, self._jobs.clock() + view.ahead)
+            await self._jobs.publish(action.job, event)
         except ReknitError as error:
             return JSONResponse({"error": str(error), "hint": error.hint}, 409)
-        return JSONResponse({"said": said})
+        return JSONResponse({"message": message})
 
     def _check(self, request: Request) -> None:
         if not self._jobs.token:
-            raise HTTPException(403, "this monitor was given no token: its page shows, and does not act")
+            raise HTTPException(403, "the dashboard is read-only because the monitor has no access token")
         if not allows(self._jobs.token, request.headers):
-            raise HTTPException(401, "this needs the page's token")
+            raise HTTPException(401, "the dashboard's access token is required")
 
 
-# ------------------------------------------------------------------------------------------------ The output of workers
+# -------------------------------------------------------------------------------------------------------- Worker output
 
 
-AGENT_TIMEOUT = 1.5  # seconds for an agent to answer
+AGENT_TIMEOUT = 1.5  # Seconds to wait for the agent's reply.
 
 
 async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
-    """Return the newest lines of a worker of the job; `bus` None: its run is over, and nobody is asked."""
+    """Return the latest output of a worker.
+
+    The output is requested from the worker's agent. If `bus` is None or the agent does not reply, it is read from the
+    local log file, or else from the worker's exit event.
+    """
     known = view.status.workers[worker]
-    told: bytes | None = None
+    output: bytes | None = None
     if bus is not None and known.node:
         try:
-            told = await bus.ask(service_of(view.job), known.node, worker.encode(), timeout=AGENT_TIMEOUT)
+            output = await bus.ask(service_of(view.job), known.node, worker.encode(), timeout=AGENT_TIMEOUT)
         except ReknitError:
-            told = None
-    if not told:
-        folder = Home.at(os.environ.get("REKNIT_HOME", "")).job(view.job).logs
-        told = await asyncio.to_thread(newest_lines, folder, worker)
-    if told:
-        return told.decode(errors="replace")
+            output = None
+    if not output:
+        directory = Home.at(os.environ.get("REKNIT_HOME", "")).job(view.job).logs
+        output = await asyncio.to_thread(read_tail, directory, worker)
+    if output:
+        return output.decode(errors="replace")
     return known.exit.stderr_tail if known.exit is not None else ""

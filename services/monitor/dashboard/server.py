@@ -28,11 +28,11 @@ from .auth import only_with_token
 from .routes import Jobs, routes
 
 
-def application(jobs: Jobs, figures: MetricsCollector, ready: Callable[[], bool]) -> Starlette:
-    """Make the application."""
+def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], bool]) -> Starlette:
+    """Create the ASGI application that serves the dashboard, the Prometheus metrics and the health probes."""
 
     async def metrics(request: Request) -> Response:
-        text, kind = figures.page(request.headers.get("accept", ""))
+        text, kind = collector.render(request.headers.get("accept", ""))
         return Response(text, headers={"Content-Type": kind})
 
     async def livez(_request: Request) -> Response:
@@ -57,25 +57,26 @@ _log = log.get("monitor")
 
 
 class _Server(uvicorn.Server):
-    """A server that leaves signals to the process it is part of."""
+    """A uvicorn server that does not install its own signal handlers."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Capture none."""
+        """Leave signal handling to the surrounding process."""
         yield
 
 
 @contextlib.asynccontextmanager
 async def serving(
-    app: Starlette, settings: MonitorSettings, listens: Callable[[str, int], None]
+    app: Starlette, settings: MonitorSettings, on_listening: Callable[[str, int], None]
 ) -> AsyncIterator[None]:
-    """Serve while inside; that it cannot be served never ends the process.
+    """Serve `app` in the background while the context is active.
 
-    `listens` is called with the address (http://host:port) and the port once there is one.
+    If the port cannot be bound, the error is logged and the bind is retried, so the monitor keeps running.
+    `on_listening` is called with the URL (`http://host:port`) and the port once the socket is bound.
     """
     config = uvicorn.Config(app, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1)
     server = _Server(config)
-    task = asyncio.create_task(_serve(server, settings, listens))
+    task = asyncio.create_task(_serve(server, settings, on_listening))
     try:
         yield
     finally:
@@ -86,29 +87,29 @@ async def serving(
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _serve(server: _Server, settings: MonitorSettings, listens: Callable[[str, int], None]) -> None:
-    said = ""
+async def _serve(server: _Server, settings: MonitorSettings, on_listening: Callable[[str, int], None]) -> None:
+    last_error = ""
     host = settings.monitor_host or loopback()
     while True:
         try:
-            listener = _where_it_was(host, settings) or listen(host, settings.monitor_port)
+            listener = _listen_on_previous_port(host, settings) or listen(host, settings.monitor_port)
             break
         except UsageError as error:
-            if str(error) != said:
-                said = str(error)
-                _log.error("no page", reason=said, hint=error.hint)
-                _write_page(settings.monitor_port_file, f"{said}; {error.hint}")
+            if str(error) != last_error:
+                last_error = str(error)
+                _log.error("failed to start the dashboard; will retry", reason=last_error, hint=error.hint)
+                _write_port_file(settings.monitor_port_file, f"{last_error}; {error.hint}")
             await asyncio.sleep(BIND_AGAIN)
     port = listener.getsockname()[1]
     address = f"http://{join(host, port)}"
-    listens(address, port)
-    _write_page(settings.monitor_port_file, str(port))
-    _log.info("page", url=address)
+    on_listening(address, port)
+    _write_port_file(settings.monitor_port_file, str(port))
+    _log.info("serving the dashboard", url=address)
     await server.serve(sockets=[listener])
 
 
-def _where_it_was(host: str, settings: MonitorSettings) -> socket.socket | None:
-    """Listen on the port that the process before this one had, if any will do: pages that are open find us again."""
+def _listen_on_previous_port(host: str, settings: MonitorSettings) -> socket.socket | None:
+    """Try to reuse the previous monitor's port if no port is configured, so that open dashboards can reconnect."""
     file = Path(settings.monitor_port_file)
     if settings.monitor_port or not file.is_file():
         return None
@@ -119,11 +120,13 @@ def _where_it_was(host: str, settings: MonitorSettings) -> socket.socket | None:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket; port 0: a free one. A UsageError names port and option."""
+    """Return a listening socket, on a free port if `port` is 0. Raise `UsageError` if it cannot be bound."""
     try:
         listener = socket.socket(family_of(host))
     except OSError as error:
-        raise UsageError(f"cannot listen on {host!r}: {error.strerror}", hint="set REKNIT_MONITOR_HOST") from error
+        raise UsageError(
+            f"cannot listen on {host!r}: {error.strerror}", hint="set REKNIT_MONITOR_HOST to an address of this machine"
+        ) from error
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         listener.bind((host, port))
@@ -132,17 +135,17 @@ def listen(host: str, port: int) -> socket.socket:
         listener.close()
         raise UsageError(
             f"cannot listen on {join(host, port)}: {error.strerror}",
-            hint="set REKNIT_MONITOR_PORT; 0 picks a free port",
+            hint="set REKNIT_MONITOR_PORT to another port, or to 0 to select a free port",
         ) from error
     listener.setblocking(False)
     return listener
 
 
-def _write_page(name: str, text: str) -> None:
-    """Write the port, or why there is none, atomically to the file ``name``. An empty name writes nothing."""
+def _write_port_file(name: str, text: str) -> None:
+    """Atomically write the dashboard's port, or an error message, to the file `name`, unless `name` is empty."""
     if not name:
         return
     try:
         write_private(Path(name), f"{text}\n".encode())
     except UsageError as error:
-        _log.warning("port not written", reason=str(error))
+        _log.warning("failed to write the dashboard's port file", reason=str(error))

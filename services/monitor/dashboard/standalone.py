@@ -17,11 +17,11 @@ from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
-from reknit.events import AnyPulse
+from reknit.events import AnyHeartbeat
 from reknit.runtime import log
-from reknit.service_runner.service import run_process, told_of
+from reknit.service_runner.service import run_process, to_reducer_input
 from reknit.services.monitor.exporter import MetricsCollector
-from reknit.services.monitor.state import View, up_to_date, with_event, with_pulse
+from reknit.services.monitor.state import View, up_to_date, with_event, with_heartbeat
 from reknit.status.status import Status
 
 from .auth import token_from
@@ -32,32 +32,32 @@ LIVE = "--live"
 
 
 def main() -> None:
-    """Serve until SIGTERM."""
+    """Serve the dashboard until SIGTERM or SIGINT."""
     job, *flags = sys.argv[1:]
-    run_process("page", _run(job, live=LIVE in flags))
+    run_process("dashboard", _run(job, live=LIVE in flags))
 
 
 async def _run(job: str, *, live: bool) -> None:
-    log.setup("page")
+    log.setup("dashboard")
     settings = from_environment(MonitorSettings, os.environ)
-    ended = asyncio.Event()
+    stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
-    bus = await Bus.connect(from_env(ENDPOINT, Endpoint), source="page")
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    bus = await Bus.connect(from_env(ENDPOINT, Endpoint), source="dashboard")
     views = {job: View(Status(job), ahead=bus.ahead)}
 
     def on_event(received: Received) -> None:
-        told = told_of(received, time.monotonic(), live=False)
-        views[job] = with_event(views[job], received.event, told)
+        reducer_input = to_reducer_input(received, time.monotonic(), live=False)
+        views[job] = with_event(views[job], received.event, reducer_input)
 
-    def on_pulse(_job: str, pulse: AnyPulse) -> None:
-        views[job] = up_to_date(with_pulse(views[job], pulse, time.monotonic()))
+    def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
+        views[job] = up_to_date(with_heartbeat(views[job], heartbeat, time.monotonic()))
 
     await bus.follow(on_event, job=job)
     if live:
-        await bus.pulses(on_pulse, job=job)
+        await bus.subscribe_heartbeats(on_heartbeat, job=job)
     else:
-        await bus.close()  # now the broker may go
+        await bus.close()  # Disconnect so that the broker can be stopped.
 
     jobs = Jobs(
         views=lambda: views,
@@ -68,9 +68,9 @@ async def _run(job: str, *, live: bool) -> None:
         live=live,
         secured=bool(from_env(ENDPOINT, Endpoint).key),
     )
-    figures = MetricsCollector(jobs.views, jobs.clock)
-    async with serving(application(jobs, figures, lambda: True), settings, lambda _address, _port: None):
-        await ended.wait()
+    collector = MetricsCollector(jobs.views, jobs.clock)
+    async with serving(application(jobs, collector, lambda: True), settings, lambda _address, _port: None):
+        await stopped.wait()
     await bus.close()
 
 

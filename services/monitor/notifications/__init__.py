@@ -1,1 +1,1 @@
-"""Notifies people and programs of alerts, through a webhook or a command."""
+"""Sends alert notifications to a webhook or a command."""

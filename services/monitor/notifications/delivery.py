@@ -23,91 +23,96 @@ from .notification import SEVERITIES, Notification
 # ------------------------------------------------------------------------------------------- The queue of one recipient
 
 
-MOST_WAITING = 1000
-_LAST = 2.0  # seconds that what waits gets at the end
+MAX_QUEUED = 1000
+_FLUSH_TIMEOUT = 2.0  # Seconds allowed for delivering queued notifications at shutdown.
 _log = log.get("notifications")
 
 
 class DeliveryError(Exception):
-    """This try has failed; another one may do."""
+    """An attempt to deliver a notification failed, and may be retried."""
 
 
 class Sender:
-    """Holds what is to be told until it was; what does not fit is dropped and counted.
+    """Queues alert notifications for one recipient, and delivers them with retries.
+
+    Notifications are dropped and counted if the queue is full or all attempts fail.
 
     Args:
-        to: who it is, for the log and the figures.
-        tell: tells notices of one job, all at once; raises `DeliveryError`.
-        wait: seconds from a notice on in which those that come too are told with it; None: each is told alone.
-        severities: of the alerts that are told.
-        renewed: what is still raised is to be told again and again.
+        to: The name of the recipient in logs and metrics.
+        deliver: Delivers a batch of notifications for one job. Raises `DeliveryError` on failure.
+        wait: Seconds for which further notifications are collected into a batch. None disables batching.
+        severities: The severities of the alerts to deliver.
+        renewed: Whether active alerts must be sent again periodically.
     """
 
     def __init__(
         self,
         to: str,
-        tell: Callable[[Sequence[Notification]], Awaitable[None]],
+        deliver: Callable[[Sequence[Notification]], Awaitable[None]],
         *,
         wait: float | None,
         severities: Sequence[str],
         renewed: bool = False,
     ) -> None:
         self.to = to
-        self.sent = self.dropped = 0  # notices; dropped: the queue was full, or all tries failed
+        self.sent = self.dropped = 0  # Numbers of notifications.
         self.renewed = renewed
-        self._tell = tell
+        self._deliver = deliver
         self._wait = wait
         self._severities = severities
-        self._queue: asyncio.Queue[Notification] = asyncio.Queue(MOST_WAITING)
+        self._queue: asyncio.Queue[Notification] = asyncio.Queue(MAX_QUEUED)
         self._ending = asyncio.Event()
 
-    def put(self, notice: Notification) -> None:
-        """Tell it soon, if it is grave enough; returns at once."""
-        if notice.alert.severity not in self._severities:
+    def put(self, notification: Notification) -> None:
+        """Queue a notification without blocking, unless its severity is filtered out."""
+        if notification.alert.severity not in self._severities:
             return
         try:
-            self._queue.put_nowait(notice)
+            self._queue.put_nowait(notification)
         except asyncio.QueueFull:
             self._drop(1, "the queue is full")
 
     @contextlib.asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
-        """Tell while inside; at the end what waits gets a moment."""
+        """Deliver notifications while the context is active. On exit, wait briefly for the queue to drain."""
         task = asyncio.create_task(self._send_all())
         try:
             yield
         finally:
             self._ending.set()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._queue.join(), _LAST)
+                await asyncio.wait_for(self._queue.join(), _FLUSH_TIMEOUT)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
     async def _send_all(self) -> None:
         while True:
-            notices = [await self._queue.get()]
+            notifications = [await self._queue.get()]
             if self._wait is not None:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._ending.wait(), self._wait)
                 while not self._queue.empty():
-                    notices.append(self._queue.get_nowait())
-            for _, of_job in groupby(sorted(notices, key=lambda notice: notice.job), key=lambda notice: notice.job):
-                await self._try(list(of_job))
-            for _ in notices:
+                    notifications.append(self._queue.get_nowait())
+            for _, of_job in groupby(
+                sorted(notifications, key=lambda notification: notification.job),
+                key=lambda notification: notification.job,
+            ):
+                await self._deliver_with_retries(list(of_job))
+            for _ in notifications:
                 self._queue.task_done()
 
-    async def _try(self, notices: Sequence[Notification]) -> None:
+    async def _deliver_with_retries(self, notifications: Sequence[Notification]) -> None:
         try:
             async for attempt in stamina.retry_context(on=DeliveryError, attempts=5, timeout=60.0, wait_max=10.0):
                 with attempt:
-                    await self._tell(notices)
-            self.sent += len(notices)
+                    await self._deliver(notifications)
+            self.sent += len(notifications)
         except DeliveryError as error:
-            self._drop(len(notices), str(error))
+            self._drop(len(notifications), str(error))
 
     def _drop(self, count: int, reason: str) -> None:
         self.dropped += count
-        _log.warning("alert not sent", to=self.to, dropped=self.dropped, reason=reason)
+        _log.warning("failed to send an alert notification", to=self.to, dropped=self.dropped, reason=reason)
 
 
 # ------------------------------------------------------------------------------------------------------------- Webhooks
@@ -117,25 +122,25 @@ WEBHOOK_TIMEOUT = 5.0
 
 
 def _webhook_delivery(url: str, format_: Format) -> Callable[[Sequence[Notification]], Awaitable[None]]:
-    """Return what posts notices to an address; the id of the first is the post's `Idempotency-Key`."""
+    """Return a function that posts notifications to `url`, with the first one's ID as the `Idempotency-Key`."""
 
-    async def tell(notices: Sequence[Notification]) -> None:
-        body = json.dumps(format_.body(notices)).encode()
+    async def deliver(notifications: Sequence[Notification]) -> None:
+        body = json.dumps(format_.body(notifications)).encode()
         try:
-            await asyncio.to_thread(_post, url, notices[0].id, body)
-        except (OSError, HTTPException, ValueError) as error:  # ValueError: an address that cannot be one
+            await asyncio.to_thread(_post, url, notifications[0].id, body)
+        except (OSError, HTTPException, ValueError) as error:  # A malformed URL raises ValueError.
             raise DeliveryError(str(error)) from error
 
-    return tell
+    return deliver
 
 
 def _post(url: str, id_: str, body: bytes) -> None:
     headers = {"Content-Type": "application/json", "User-Agent": "reknit-monitor"}
-    if id_:  # what is told again has none
+    if id_:  # Periodic repeats of an active alert have no ID.
         headers["Idempotency-Key"] = id_
-    request = urllib.request.Request(url, body, headers, method="POST")  # noqa: S310 - the scheme was checked
-    with urllib.request.urlopen(request, timeout=WEBHOOK_TIMEOUT) as answer:  # noqa: S310
-        answer.read()
+    request = urllib.request.Request(url, body, headers, method="POST")  # noqa: S310 - The scheme was validated.
+    with urllib.request.urlopen(request, timeout=WEBHOOK_TIMEOUT) as response:  # noqa: S310
+        response.read()
 
 
 # ------------------------------------------------------------------------------------------------------------- Commands
@@ -145,27 +150,28 @@ COMMAND_TIMEOUT = 30.0
 
 
 def _command_delivery(command: str) -> Callable[[Sequence[Notification]], Awaitable[None]]:
-    """Return what runs a shell command: `$1` is a headline, `$2` a text, stdin has one line of JSON an alert.
+    """Return a function that delivers notifications by running a shell command.
 
-    What it exits with other than 0, or what runs for more than 30 s, has failed, and is tried again.
+    The command receives a headline as `$1`, the full text as `$2`, and one line of JSON per alert on stdin. A nonzero
+    exit code or a run time of more than 30 seconds counts as a failure, and is retried.
     """
 
-    async def tell(notices: Sequence[Notification]) -> None:
-        words = ("/bin/sh", "-c", command, "reknit-alert", headline(notices), text(notices))
-        lines = "".join(json.dumps(notice.plain()) + "\n" for notice in notices).encode()
+    async def deliver(notifications: Sequence[Notification]) -> None:
+        argv = ("/bin/sh", "-c", command, "reknit-alert", headline(notifications), text(notifications))
+        lines = "".join(json.dumps(notification.plain()) + "\n" for notification in notifications).encode()
         try:
-            await user_command.run(words, patience=COMMAND_TIMEOUT, told=lines)
+            await user_command.run(argv, timeout_seconds=COMMAND_TIMEOUT, stdin=lines)
         except OSError as error:
             raise DeliveryError(str(error)) from error
 
-    return tell
+    return deliver
 
 
 # ------------------------------------------------------------------------------------------------------- All recipients
 
 
 def recipients(settings: MonitorSettings) -> list[Sender]:
-    """Return a sender for the webhook and one for the command, if they are set."""
+    """Return the senders for the configured alert webhook and alert command."""
     url, command, wait = settings.alert_webhook, settings.alert_command, settings.alert_group
     name = format_for(url) if settings.alert_format == "auto" else settings.alert_format
     severities = SEVERITIES[SEVERITIES.index(settings.alert_severity) :]
@@ -176,7 +182,7 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
             Sender(
                 "webhook",
                 _webhook_delivery(url, format_),
-                wait=(wait if format_.waits else 0.0) if format_.together else None,
+                wait=(wait if format_.waits else 0.0) if format_.batched else None,
                 severities=severities,
                 renewed=format_.renewed,
             )
@@ -191,37 +197,41 @@ _alert_log = log.get("monitor")
 
 
 class Notifier:
-    """What the service does with a notice."""
+    """Writes alert notifications to the log, and forwards them to the configured webhook and alert command."""
 
     def __init__(self, senders: Sequence[Sender]) -> None:
         self.senders = senders
 
-    def tell(self, notice: Notification) -> None:
-        """Write an alert that is on the log into the service's own log; if it is not silenced, have it sent."""
-        alert = notice.alert
-        fields = {"job": notice.job, "alert": alert.alert, "subject": alert.subject, "number": alert.number}
-        if notice.silenced:
+    def notify(self, notification: Notification) -> None:
+        """Write a notification to the monitor's log, and queue it for delivery unless it is silenced."""
+        alert = notification.alert
+        fields = {"job": notification.job, "alert": alert.alert, "subject": alert.subject, "number": alert.number}
+        if notification.silenced:
             fields["silenced"] = True
-        grave = alert.state == "raised" and alert.severity != "info"
-        say = _alert_log.warning if grave else _alert_log.info
-        say(f"alert {alert.state}: {alert.reason}", **fields, severity=alert.severity)
-        if not notice.silenced:
+        is_problem = alert.state == "raised" and alert.severity != "info"
+        write_log = _alert_log.warning if is_problem else _alert_log.info
+        write_log(f"alert {alert.state}: {alert.reason}", **fields, severity=alert.severity)
+        if not notification.silenced:
             for sender in self.senders:
-                sender.put(notice)
+                sender.put(notification)
 
     @contextlib.asynccontextmanager
-    async def sending(self, raised: Callable[[], Iterable[Notification]]) -> AsyncIterator[None]:
-        """Send while inside; `raised` returns what is raised now and not silenced."""
-        async with Tasks() as tasks, contextlib.AsyncExitStack() as held:
-            tasks.start(self._renew(raised))
+    async def sending(self, active_alerts: Callable[[], Iterable[Notification]]) -> AsyncIterator[None]:
+        """Deliver alert notifications in the background while the context is active.
+
+        `active_alerts` returns the active alerts that are not silenced, for recipients that need them resent
+        periodically.
+        """
+        async with Tasks() as tasks, contextlib.AsyncExitStack() as stack:
+            tasks.start(self._renew(active_alerts))
             for sender in self.senders:
-                await held.enter_async_context(sender.sending())
+                await stack.enter_async_context(sender.sending())
             yield
 
-    async def _renew(self, raised: Callable[[], Iterable[Notification]]) -> None:
+    async def _renew(self, active_alerts: Callable[[], Iterable[Notification]]) -> None:
         senders = [sender for sender in self.senders if sender.renewed]
         while senders:
             await asyncio.sleep(RENEW_EVERY)
-            for notice in raised():
+            for notification in active_alerts():
                 for sender in senders:
-                    sender.put(notice)
+                    sender.put(notification)

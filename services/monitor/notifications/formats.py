@@ -1,4 +1,4 @@
-"""What is posted: JSON of our own, or what chats and Alertmanager take. Pure."""
+"""Pure functions that format alert notifications as webhook payloads: generic JSON, Slack and Alertmanager."""
 
 from __future__ import annotations
 
@@ -15,72 +15,72 @@ from reknit.status.alerts import AlertGroup, grouped
 
 from .notification import SEVERITIES, Notification
 
-FIRES_ON = 240.0
-"""Seconds after which Alertmanager takes an alert for over that nobody has told of again."""
-_COLOURS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
+RESOLVE_TIMEOUT = 240.0
+"""Seconds after which Alertmanager resolves an alert that has not been sent again."""
+_COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Format:
-    """How notices become bodies."""
+    """The payload format of an alert webhook, and whether its receiver expects batched or repeated alerts."""
 
-    body: Callable[[Sequence[Notification]], Any]  # takes notices of one job, in order, and returns plain values
-    together: bool = True  # a body may hold several notices of a job; else each is one
-    waits: bool = True  # for more to come, as people read it
-    renewed: bool = False  # what is still raised is to be told again and again
-
-
-def own(notices: Sequence[Notification]) -> Any:
-    """One alert, flat."""
-    (notice,) = notices
-    return notice.plain()
+    body: Callable[[Sequence[Notification]], Any]  # Converts the ordered notifications of one job to a JSON value.
+    batched: bool = True  # Whether one payload can hold several notifications.
+    waits: bool = True  # Whether to wait for further notifications, so that people receive fewer messages.
+    renewed: bool = False  # Whether active alerts must be sent again periodically.
 
 
-def slack(notices: Sequence[Notification]) -> Any:
-    """What Slack, Mattermost, Rocket.Chat and Discord (`…/slack`) take at their incoming webhooks."""
+def flat_json(notifications: Sequence[Notification]) -> Any:
+    """Format a single notification as a flat JSON object."""
+    (notification,) = notifications
+    return notification.plain()
+
+
+def slack(notifications: Sequence[Notification]) -> Any:
+    """Format notifications for an incoming webhook of Slack, Mattermost, Rocket.Chat or Discord (`…/slack`)."""
     attachments = []
-    for group in grouped(notice.alert for notice in notices):
+    for group in grouped(notification.alert for notification in notifications):
         lines = [_escaped(group.reason), *([f"_{_escaped(group.suggestion)}_"] if group.suggestion else [])]
         attachments.append(
             {
-                "color": "good" if group.state == "cleared" else _COLOURS[group.severity],
+                "color": "good" if group.state == "cleared" else _COLORS[group.severity],
                 "title": title_of(group),
                 "text": "\n".join(lines),
                 "fallback": f"{title_of(group)}: {group.reason}",
                 "mrkdwn_in": ["text"],
             }
         )
-    return {"text": _escaped(headline(notices)), "attachments": attachments}
+    return {"text": _escaped(headline(notifications)), "attachments": attachments}
 
 
-def alertmanager(notices: Sequence[Notification]) -> Any:
-    """What Alertmanager takes at `/api/v2/alerts`."""
+def alertmanager(notifications: Sequence[Notification]) -> Any:
+    """Format notifications for Alertmanager's `/api/v2/alerts` endpoint."""
     return [
         {
-            "labels": _labels(notice),
-            "annotations": _annotations(notice),
-            "startsAt": _time(notice.since),
-            "endsAt": _time(notice.at + (FIRES_ON if notice.alert.state == "raised" else 0.0)),
+            "labels": _labels(notification),
+            "annotations": _annotations(notification),
+            "startsAt": _time(notification.since),
+            "endsAt": _time(notification.at + (RESOLVE_TIMEOUT if notification.alert.state == "raised" else 0.0)),
         }
-        for notice in notices
+        for notification in notifications
     ]
 
 
-def alertmanager_webhook(notices: Sequence[Notification]) -> Any:
-    """What Alertmanager itself posts to its receivers (version 4), for programs that were written for that."""
+def alertmanager_webhook(notifications: Sequence[Notification]) -> Any:
+    """Format notifications like Alertmanager's own webhook payload (version 4), for receivers that expect it."""
     alerts: list[dict[str, Any]] = [
         {
-            "status": "firing" if notice.alert.state == "raised" else "resolved",
-            "labels": _labels(notice),
-            "annotations": _annotations(notice),
-            "startsAt": _time(notice.since),
-            "endsAt": _time(notice.at) if notice.alert.state == "cleared" else "0001-01-01T00:00:00Z",
+            "status": "firing" if notification.alert.state == "raised" else "resolved",
+            "labels": _labels(notification),
+            "annotations": _annotations(notification),
+            "startsAt": _time(notification.since),
+            "endsAt": _time(notification.at) if notification.alert.state == "cleared" else "0001-01-01T00:00:00Z",
             "generatorURL": "",
-            "fingerprint": xxhash.xxh3_64_hexdigest(repr(sorted(_labels(notice).items())).encode()),
+            "fingerprint": xxhash.xxh3_64_hexdigest(repr(sorted(_labels(notification).items())).encode()),
         }
-        for notice in notices
+        for notification in notifications
     ]
-    job = {"job_name": notices[0].job}
+    job = {"job_name": notifications[0].job}
     return {
         "version": "4",
         "receiver": "reknit",
@@ -90,13 +90,13 @@ def alertmanager_webhook(notices: Sequence[Notification]) -> Any:
         "commonLabels": _common([alert["labels"] for alert in alerts]),
         "commonAnnotations": _common([alert["annotations"] for alert in alerts]),
         "externalURL": "",
-        "groupKey": f'{{}}:{{job_name="{notices[0].job}"}}',
+        "groupKey": f'{{}}:{{job_name="{notifications[0].job}"}}',
         "truncatedAlerts": 0,
     }
 
 
 FORMATS = {
-    "json": Format(own, together=False),
+    "json": Format(flat_json, batched=False),
     "slack": Format(slack),
     "alertmanager": Format(alertmanager, waits=False, renewed=True),
     "alertmanager-webhook": Format(alertmanager_webhook),
@@ -104,7 +104,7 @@ FORMATS = {
 
 
 def format_for(url: str) -> str:
-    """Name of the format that an address takes, as far as it tells."""
+    """Infer the name of the payload format from a webhook URL. The default is `json`."""
     parts = urlsplit(url)
     if parts.path.rstrip("/").endswith("/api/v2/alerts"):
         return "alertmanager"
@@ -112,20 +112,20 @@ def format_for(url: str) -> str:
     return "slack" if chat else "json"
 
 
-def headline(notices: Sequence[Notification]) -> str:
-    """Say in one line what some notices of one job are about."""
-    raised = [notice.alert for notice in notices if notice.alert.state == "raised"]
-    job = f"job {notices[0].job}"
+def headline(notifications: Sequence[Notification]) -> str:
+    """Return a one-line summary of a batch of notifications for one job."""
+    raised = [notification.alert for notification in notifications if notification.alert.state == "raised"]
+    job = f"job {notifications[0].job}"
     if not raised:
-        return f"{job}: {counted(len(notices), 'alert')} cleared"
+        return f"{job}: {counted(len(notifications), 'alert')} cleared"
     worst = max(raised, key=lambda alert: SEVERITIES.index(alert.severity))
     more = f" and {counted(len(raised) - 1, 'more alert')}" if len(raised) > 1 else ""
     return f"{job}: {worst.alert} ({worst.severity}){more}"
 
 
-def text(notices: Sequence[Notification]) -> str:
-    """Say it in lines for people, one for each kind of alert."""
-    groups = grouped(notice.alert for notice in notices)
+def text(notifications: Sequence[Notification]) -> str:
+    """Return a readable description of notifications, with one line per group of similar alerts."""
+    groups = grouped(notification.alert for notification in notifications)
     return "\n".join(
         f"{title_of(group)}: {group.reason}" + (f" ({group.suggestion})" if group.suggestion else "")
         for group in groups
@@ -133,22 +133,22 @@ def text(notices: Sequence[Notification]) -> str:
 
 
 def title_of(group: AlertGroup) -> str:
-    """`worker-lost (critical)`, `worker-lost is over`."""
-    return f"{group.alert} is over" if group.state == "cleared" else f"{group.alert} ({group.severity})"
+    """Return the title of an alert group, such as `worker-lost (critical)` or `worker-lost resolved`."""
+    return f"{group.alert} resolved" if group.state == "cleared" else f"{group.alert} ({group.severity})"
 
 
-def _labels(notice: Notification) -> dict[str, str]:
-    alert = notice.alert
+def _labels(notification: Notification) -> dict[str, str]:
+    alert = notification.alert
     return {
         "alertname": alert.alert,
         "severity": alert.severity,
-        "job_name": notice.job,
+        "job_name": notification.job,
         "subject": alert.subject,
     } | ({"variant": alert.variant} if alert.variant else {})
 
 
-def _annotations(notice: Notification) -> dict[str, str]:
-    alert = notice.alert
+def _annotations(notification: Notification) -> dict[str, str]:
+    alert = notification.alert
     return {"summary": alert.reason} | ({"description": alert.suggestion} if alert.suggestion else {})
 
 
@@ -156,8 +156,8 @@ def _common(of: Sequence[dict[str, str]]) -> dict[str, str]:
     return {key: value for key, value in of[0].items() if all(one.get(key) == value for one in of)}
 
 
-def _escaped(said: str) -> str:
-    return said.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
+def _escaped(message: str) -> str:
+    return message.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
 
 
 def _time(at: float) -> str:

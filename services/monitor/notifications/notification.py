@@ -1,4 +1,4 @@
-"""Notifications about raised and cleared alerts, and their suppression by silences."""
+"""Notifications about raised and cleared alerts, and their suppression while a user has silenced the alert."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ SEVERITIES = ("info", "warning", "critical")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Notification:
-    """An alert as it stands on the log."""
+    """A notification that an alert was raised or cleared."""
 
     alert: Alert
-    id: str = ""  # the same for every monitor that tells it, and in every try
+    id: str = ""  # The deduplication ID, which is the same across monitors and retries.
     job: str = ""
-    since: float = 0.0  # when it was raised, seconds since the epoch
-    at: float = 0.0  # when it was raised or cleared, likewise
-    silenced: bool = False  # nobody is to be notified; it still stands in the monitor's log
+    since: float = 0.0  # Unix time at which the alert was raised.
+    at: float = 0.0  # Unix time at which the alert was raised or cleared.
+    silenced: bool = False  # If true, the notification is only written to the monitor's log.
 
     def plain(self) -> dict[str, Any]:
-        """Plain values for JSON: what the webhook posts, and the command reads."""
+        """Return the JSON object that is posted to the webhook and passed to the alert command."""
         alert = self.alert
         return {
             "job": self.job,
@@ -43,36 +43,40 @@ class Notification:
 
 
 # ------------------------------------------------------------------------------------------------------------- Silences
-# What was raised in silence and is still raised when that ends is told then; what was told is told again when it is
-# over, silence or not, so that nobody is left with an alert that never ends.
+# An alert that was raised during a silence is sent when the silence expires, if it is still active. If a raised alert
+# was sent, its resolution is always sent too, even during a silence, so that recipients do not keep a stale alert.
 
 
-Muted = Mapping[Key, Notification]  # raised alerts that nobody was notified of
+Muted = Mapping[Key, Notification]  # Active alerts whose notification was suppressed by a silence.
 
 
-def apply_silences(muted: Muted, status: Status, notice: Notification, at: float) -> tuple[Muted, Notification]:
-    """An alert was raised or cleared at `at`, by the broker's clock: return whether people are to be notified."""
-    alert = notice.alert
+def apply_silences(muted: Muted, status: Status, notification: Notification, at: float) -> tuple[Muted, Notification]:
+    """Suppress an alert notification if a user has silenced the alert.
+
+    Returns the updated set of suppressed alerts, and the notification with its `silenced` flag set accordingly. `at` is
+    the Unix time on the broker's clock at which the alert was raised or cleared.
+    """
+    alert = notification.alert
     key = (alert.alert, alert.subject)
     others = {k: n for k, n in muted.items() if k != key}
     if alert.state == "cleared":
-        return others, dataclasses.replace(notice, silenced=key in muted)
+        return others, dataclasses.replace(notification, silenced=key in muted)
     if silenced_until(status, *key) <= at:
-        return others, notice
-    return {**others, key: notice}, dataclasses.replace(notice, silenced=True)
+        return others, notification
+    return {**others, key: notification}, dataclasses.replace(notification, silenced=True)
 
 
 def expire_silences(muted: Muted, status: Status, at: float) -> tuple[Muted, tuple[Notification, ...]]:
-    """Return those whose silence is over at `at`, by the broker's clock: they are told now."""
-    over = {key for key in muted if silenced_until(status, *key) <= at}
-    if not over:
+    """Return the alerts that are still silenced at time `at`, and the notifications for those that no longer are."""
+    expired = {key for key in muted if silenced_until(status, *key) <= at}
+    if not expired:
         return muted, ()
-    due = tuple(dataclasses.replace(muted[key], at=at) for key in muted if key in over)
-    return {key: notice for key, notice in muted.items() if key not in over}, due
+    due = tuple(dataclasses.replace(muted[key], at=at) for key in muted if key in expired)
+    return {key: notification for key, notification in muted.items() if key not in expired}, due
 
 
 def active_notifications(status: Status, at: float) -> Iterator[Notification]:
-    """What is raised in a job and not silenced at `at`, by the broker's clock."""
+    """Yield a notification for each active alert of a job that is not silenced at broker time `at`."""
     for key, alert in status.alerts.items():
         if silenced_until(status, *key) <= at:
             yield Notification(alert, job=status.job, since=status.raised_at.get(key, at), at=at)

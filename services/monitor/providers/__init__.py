@@ -1,1 +1,1 @@
-"""Where further nodes come from, and go to: each file is one place, `provider.py` what they have in common."""
+"""Providers that start and stop nodes for the autoscaler. `provider.py` defines their interface."""

@@ -1,4 +1,4 @@
-"""A command of the user's own: `command:/path/to/script`."""
+"""A node provider that runs a user-defined command, configured as `command:/path/to/script`."""
 
 from __future__ import annotations
 
@@ -9,20 +9,23 @@ from reknit.services.monitor import user_command
 
 from .provider import Wanted
 
-PATIENCE = 120.0  # seconds that it may take
+COMMAND_TIMEOUT = 120.0  # Seconds.
 
 
 class Command:
-    """Runs the command as `COMMAND JOB NODES`, with the names of the nodes that are there in `REKNIT_NODES_THERE`."""
+    """Scales a job by running `COMMAND JOB NODES`, with the names of the current nodes in `REKNIT_NODES_CURRENT`."""
 
     def __init__(self, command: str) -> None:
         try:
-            self._words = shlex.split(command)
+            self._argv = shlex.split(command)
         except ValueError as error:
-            raise UsageError(f"{command!r} is no command: {error}", hint="write it as for a shell") from error
+            raise UsageError(
+                f"invalid provider command {command!r}: {error}", hint="use shell syntax for quoting"
+            ) from error
 
     async def provide(self, wanted: Wanted) -> tuple[str, ...]:
-        """See `Provider`; whatever the command leaves running goes on."""
-        words = (*self._words, wanted.job, str(wanted.nodes))
-        await user_command.run(words, patience=PATIENCE, REKNIT_NODES_THERE=" ".join(wanted.there))
+        """Run the user's scaling command for the requested number of nodes. Its background processes keep running."""
+        argv = (*self._argv, wanted.job, str(wanted.nodes))
+        current = " ".join(wanted.current_nodes)
+        await user_command.run(argv, timeout_seconds=COMMAND_TIMEOUT, REKNIT_NODES_CURRENT=current)
         return ()

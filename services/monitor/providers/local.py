@@ -1,4 +1,4 @@
-"""Nodes on this very machine: each is a `reknit run` of its own, as if somebody had typed it in another terminal."""
+"""A node provider that starts each node as a separate `reknit run` process on the monitor's machine."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ from reknit.config.resolve import NOT_FOR_NEW_NODES
 from .provider import Wanted
 
 NAME = "local"
-"""Nodes that were started here are called local-1, local-2, … ; others are never ended."""
+"""Prefix of the nodes that this provider starts (`local-1`, `local-2`, ...). It never stops other nodes."""
 
 
 class Local:
-    """Starts nodes; those that are too many the job drains, for a monitor that is started anew knows no processes."""
+    """An autoscaling backend that starts additional nodes as processes on the local machine.
+
+    Surplus nodes are drained through the job, because a restarted monitor has no handles for their processes.
+    """
 
     def __init__(self) -> None:
         self._started: list[subprocess.Popen[bytes]] = []
 
     async def provide(self, wanted: Wanted) -> tuple[str, ...]:
-        """See `Provider`."""
+        """Start the missing nodes, and return the names of the surplus nodes to drain."""
         self._started = [process for process in self._started if process.poll() is None]
-        ours = [node for node in wanted.there if _is_ours(node)]
-        missing = wanted.nodes - len(wanted.there)
+        ours = [node for node in wanted.current_nodes if _is_ours(node)]
+        missing = wanted.nodes - len(wanted.current_nodes)
         free = (name for i in range(1, wanted.nodes + len(ours) + 1) if (name := f"{NAME}-{i}") not in ours)
         for _, name in zip(range(missing), free, strict=False):
             self._started.append(await asyncio.to_thread(start, wanted, name))
@@ -35,16 +38,16 @@ class Local:
 
 
 def command(wanted: Wanted, node: str) -> list[str]:
-    """Return how the node is started."""
+    """Return the command line that starts a node."""
     return [sys.executable, "-P", "-m", "reknit", "run", "--job", wanted.job, "--node", node, *wanted.arguments]
 
 
 def start(wanted: Wanted, node: str) -> subprocess.Popen[bytes]:
-    """Start a node that outlives this monitor, and ends with the run."""
+    """Start a node in its own session, so that it outlives the monitor. The node exits when the run finishes."""
     env = {name: value for name, value in os.environ.items() if name not in NOT_FOR_NEW_NODES}
-    folder = Home.at(os.environ.get("REKNIT_HOME", "")).job(wanted.job).logs
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / f"node-{node}.log").open("ab") as out:
+    directory = Home.at(os.environ.get("REKNIT_HOME", "")).job(wanted.job).logs
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / f"node-{node}.log").open("ab") as out:
         return subprocess.Popen(
             command(wanted, node), env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
         )

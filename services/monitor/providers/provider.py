@@ -1,7 +1,7 @@
-"""What a provider of nodes is: told how many a job needs, it sees to it that as many are there.
+"""The interface of node providers, which start and stop nodes until a job has the requested number.
 
-It is told the number and not the difference, so being told twice does no harm. A node that it ends is asked politely,
-and leaves at the end of a step.
+A request holds the total number of nodes instead of a difference, so repeating it is harmless. Surplus nodes are
+stopped gracefully, at a step boundary.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from reknit.events import JobSubmitted
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a job needs."""
+    """A request to an autoscaling backend, such as Kubernetes or Slurm, to run a job on a given number of nodes."""
 
     job: str
-    nodes: int  # in all
-    there: tuple[str, ...]  # names of the nodes that take part now
-    spec: JobSubmitted  # how the run was submitted
-    threads: int = 0  # that its workers compute with, which must be the same everywhere; 0: not known
+    nodes: int  # The total number of nodes.
+    current_nodes: tuple[str, ...]  # The names of the job's current nodes.
+    spec: JobSubmitted  # The event with which the run was submitted.
+    threads: int = 0  # Intra-op threads per worker, which must be equal on all nodes. 0 if unknown.
 
     @property
     def arguments(self) -> list[str]:
-        """What follows `reknit run` for a further node, but for the names of job and node."""
+        """The `reknit run` arguments for an additional node, except `--job` and `--node`."""
         spec = self.spec
         flags = ["--nnodes", f"{spec.min_nodes}:{spec.max_nodes}", "--nproc-per-node", str(spec.nproc_per_node)]
-        flags += ["--run-id", spec.run]  # should that be over when the node comes, it begins no other one
+        flags += ["--run-id", spec.run]  # Prevents a late node from starting a new run.
         flags += ["--threads", str(self.threads)] if self.threads else []
         flags += ["--slots", str(spec.slots)] if spec.slots else []
         return [*flags, *([] if spec.script.startswith("/") else ["-m"]), spec.script, *spec.args]
 
 
 class Provider(Protocol):
-    """One place that nodes come from."""
+    """A backend that starts and stops nodes, such as Kubernetes or Slurm."""
 
     async def provide(self, wanted: Wanted) -> tuple[str, ...]:
-        """Have so many nodes; return those that are too many and that the job itself must drain.
+        """Scale to the requested number of nodes, and return the names of surplus nodes that the caller must drain.
 
         Raises:
-            OSError: the place cannot be reached, or refuses.
+            OSError: If the backend is unreachable or rejects the request.
         """

@@ -1,10 +1,10 @@
-"""The provider that this monitor has, selected by the setting `provider`, and what it is asked for."""
+"""Creates the node provider that the `provider` setting selects, and sends scaling requests to it."""
 
 from __future__ import annotations
 
 from reknit.bus.bus import Bus
 from reknit.config.settings import MonitorSettings
-from reknit.events import DrainAsked
+from reknit.events import DrainRequested
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ReknitError, UsageError
@@ -20,62 +20,66 @@ _log = log.get("provider")
 
 
 class Provision:
-    """Has the provider start and end nodes, while everything else goes on."""
+    """Sends scaling requests to the configured node provider, such as Kubernetes or Slurm, in the background."""
 
     def __init__(self, settings: MonitorSettings) -> None:
         self._provider = provider_of(settings.provider)
         self._trusted = settings.provider_jobs.replace(",", " ").split()
-        self.tasks = Tasks()  # questions to the provider that are under way
+        self.tasks = Tasks()  # Provider requests in progress.
 
     def __bool__(self) -> bool:
-        """True if there is a provider."""
+        """Return whether a node provider, such as Kubernetes or Slurm, is configured for autoscaling."""
         return self._provider is not None
 
     def serves(self, job: str, *, secured: bool) -> bool:
-        """A new node runs whatever was submitted, with the monitor's rights: a key for one job does not give those."""
+        """Return whether the provider may start nodes for `job`.
+
+        A new node runs the submitted script with the monitor's privileges, which a job's credentials do not grant. In a
+        secured cluster, the job must therefore be listed in the `provider_jobs` setting.
+        """
         return not secured or job in self._trusted
 
-    def begin(self, bus: Bus, wanted: Wanted) -> None:
-        """Ask for nodes; returns at once."""
+    def request(self, bus: Bus, wanted: Wanted) -> None:
+        """Ask the node provider to scale a job to the requested number of nodes, without waiting for the result."""
         if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
             _log.warning(
-                "no nodes are provided: the cluster is secured, and provider_jobs lacks the job", job=wanted.job
+                "not scaling nodes: in a secured cluster, the job must be listed in provider_jobs", job=wanted.job
             )
         elif self._provider is not None:
             self.tasks.start(self._provide(bus, self._provider, wanted))
 
     @staticmethod
     async def _provide(bus: Bus, provider: Provider, wanted: Wanted) -> None:
-        about = {"job": wanted.job, "nodes": wanted.nodes, "there": len(wanted.there)}
+        fields = {"job": wanted.job, "nodes": wanted.nodes, "current_nodes": len(wanted.current_nodes)}
         try:
-            too_many = await provider.provide(wanted)
-            _log.info("nodes asked for", **about)
-            enough = f"the job needs no more than {counted(wanted.nodes, 'node')}"
-            for node in too_many:
-                await bus.publish(wanted.job, DrainAsked(target=node, reason=enough))
+            surplus = await provider.provide(wanted)
+            _log.info("requested nodes from the provider", **fields)
+            reason = f"the job needs only {counted(wanted.nodes, 'node')}"
+            for node in surplus:
+                await bus.publish(wanted.job, DrainRequested(target=node, reason=reason))
         except (OSError, ReknitError) as error:
-            _log.warning("the provider has no other number of nodes", **about, reason=str(error))
+            _log.warning("failed to scale nodes through the provider", **fields, reason=str(error))
 
 
 def provider_of(text: str) -> Provider | None:
-    """Return the provider, None for an empty text.
+    """Create the node provider that a value of the `provider` setting describes. Return None for an empty string.
 
     Raises:
-        UsageError: there is none of that name, or it cannot work here.
+        UsageError: If the provider is unknown or cannot be used in this environment.
     """
-    kind, _, what = text.partition(":")
+    kind, _, argument = text.partition(":")
     match kind:
         case "":
             return None
-        case "local" if not what:
+        case "local" if not argument:
             return Local()
         case "kubernetes":
-            return Kubernetes(what)
+            return Kubernetes(argument)
         case "slurm":
-            return Slurm(what)
-        case "command" if what.strip():
-            return Command(what)
+            return Slurm(argument)
+        case "command" if argument.strip():
+            return Command(argument)
     raise UsageError(
-        f"the setting provider (REKNIT_PROVIDER) is {text!r}",
-        hint="local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME, command:PATH",
+        f"invalid provider setting (REKNIT_PROVIDER): {text!r}",
+        hint="use local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME or command:PATH",
     )

@@ -1,6 +1,7 @@
-"""Slurm: a single-node job a node, all with the job's name. `slurm:[OPTIONS OF sbatch] /path/to/elastic.sbatch`.
+"""A node provider that submits one Slurm job per node, configured as `slurm:[SBATCH OPTIONS] /path/to/elastic.sbatch`.
 
-The queue is the only record of what was asked for: what waits there counts, so asking twice submits nothing twice.
+All Slurm jobs are named after the reknit job. The Slurm queue is the only record of earlier requests. Pending jobs
+count as nodes, so a repeated request submits nothing.
 """
 
 from __future__ import annotations
@@ -15,41 +16,47 @@ from reknit.services.monitor import user_command
 
 from .provider import Wanted
 
-PATIENCE = 60.0  # seconds that a command of Slurm's may take
+COMMAND_TIMEOUT = 60.0  # Timeout of each Slurm command, in seconds.
 _STATES = "PENDING,CONFIGURING,RUNNING,SUSPENDED,REQUEUED"
 
 
 class Slurm:
-    """Submits what is missing; of too many it cancels those that do not train yet, and has the newest drained."""
+    """Starts nodes with `sbatch`. To scale down, it first cancels pending jobs and then drains the youngest nodes."""
 
-    def __init__(self, what: str) -> None:
-        hint = "slurm:--partition=NAME /absolute/path/to/elastic.sbatch (the file is in infra/slurm)"
+    def __init__(self, arguments: str) -> None:
+        hint = "use slurm:--partition=NAME /absolute/path/to/elastic.sbatch (the script is in infra/slurm)"
         try:
-            self._words = shlex.split(what)
+            self._arguments = shlex.split(arguments)
         except ValueError as error:
-            raise UsageError(f"{what!r} are no arguments for sbatch: {error}", hint=hint) from error
-        if not self._words or not Path(self._words[-1]).is_file():
-            raise UsageError(f"{what!r} does not end with a batch script that exists", hint=hint)
+            raise UsageError(f"invalid sbatch arguments {arguments!r}: {error}", hint=hint) from error
+        if not self._arguments or not Path(self._arguments[-1]).is_file():
+            raise UsageError(
+                f"the sbatch arguments {arguments!r} must end with the path of an existing batch script", hint=hint
+            )
 
     async def provide(self, wanted: Wanted) -> tuple[str, ...]:
-        """See `Provider`."""
+        """Submit or cancel Slurm jobs, and return the names of the surplus nodes to drain."""
         listed = await _slurm("squeue", "--me", "-hr", f"--name={wanted.job}", "-t", _STATES, "-S-i", "-o%A %i %Z")
-        queue = [line.split(" ", 2) for line in listed.splitlines()]  # number, id as scancel takes it, folder
-        nodes = {node.split("-")[1]: node for node in wanted.there if node.startswith("slurm-")}
+        queue = [line.split(" ", 2) for line in listed.splitlines()]  # Job number, ID for scancel, working directory.
+        nodes = {node.split("-")[1]: node for node in wanted.current_nodes if node.startswith("slurm-")}
         waiting = [job for number, job, _ in queue if number not in nodes]
         training = [nodes[number] for number, _, _ in queue if number in nodes]
-        missing = wanted.nodes - len(queue) - (len(wanted.there) - len(nodes))
-        # relative paths among the script's arguments mean what they do for the other nodes
-        folder = [f"--chdir={queue[0][2]}"] if queue else []
+        missing = wanted.nodes - len(queue) - (len(wanted.current_nodes) - len(nodes))
+        # Use the working directory of the other nodes, so that relative paths in the script's arguments stay valid.
+        chdir = [f"--chdir={queue[0][2]}"] if queue else []
         for _ in range(missing):
-            await _slurm("sbatch", f"--job-name={wanted.job}", *folder, *self._words, *wanted.arguments)
+            await _slurm("sbatch", f"--job-name={wanted.job}", *chdir, *self._arguments, *wanted.arguments)
         surplus = max(-missing, 0)
-        if cancelled := waiting[:surplus]:
-            await _slurm("scancel", *cancelled)
-        return tuple(training[: surplus - len(cancelled)])
+        if canceled := waiting[:surplus]:
+            await _slurm("scancel", *canceled)
+        return tuple(training[: surplus - len(canceled)])
 
 
-async def _slurm(*words: str) -> str:
-    """Run a command; a new job must inherit nothing of the Slurm job, or the node, that this monitor may run in."""
-    own = [name for name in os.environ if name.startswith(("SLURM_", "SQUEUE_")) and not name.startswith("SLURM_CONF")]
-    return await user_command.run(words, patience=PATIENCE, unset=(*own, *NOT_FOR_NEW_NODES, "REKNIT_HOST"))
+async def _slurm(*argv: str) -> str:
+    """Run a Slurm command, without the environment variables of any Slurm job or node in which the monitor runs."""
+    inherited = [
+        name for name in os.environ if name.startswith(("SLURM_", "SQUEUE_")) and not name.startswith("SLURM_CONF")
+    ]
+    return await user_command.run(
+        argv, timeout_seconds=COMMAND_TIMEOUT, unset=(*inherited, *NOT_FOR_NEW_NODES, "REKNIT_HOST")
+    )

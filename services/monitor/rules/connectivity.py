@@ -27,13 +27,13 @@ HEARTBEAT_RELEASE = 1.0
 
 def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Find the workers and agents that send no heartbeats, or the job if none of them does."""
-    if view.deaf(now) or view.since_listening(now) < TIMEOUT:
+    if view.heartbeats_stopped(now) or view.since_listening(now) < TIMEOUT:
         return [*_already_raised(view), *_job(view, now)]
     return [*_workers(view, now), *_agents(view, now)]
 
 
 def _already_raised(view: View) -> Iterable[Finding]:
-    """Keep the alerts of members and their nodes while the monitor cannot check their heartbeats."""
+    """Keep existing missed-heartbeat alerts active while the monitor is unable to check heartbeats."""
     subjects = {name for worker in view.status.members for name in (worker.worker, worker.node)}
     for (name, subject), alert in view.raised.items():
         if name == AlertType.HEARTBEATS_MISSED.value.name and subject in subjects:
@@ -44,26 +44,31 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
     if not _running(view):
         return
     for worker in view.status.members:
-        last = max(worker.heard or 0.0, worker.since, view.listening or 0.0)
+        last = max(worker.last_heartbeat or 0.0, worker.since, view.listening or 0.0)
         if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
-            phase = f" (last phase: {worker.pulse.phase})" if worker.pulse else ""
+            phase = f" (last phase: {worker.heartbeat.phase})" if worker.heartbeat else ""
             reason = f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} s{phase}"
             hint = f"check that {worker.node} is reachable and that process {worker.pid} is running"
             yield Finding(AlertType.HEARTBEATS_MISSED, worker.worker, reason, hint, release=HEARTBEAT_RELEASE)
 
 
 def _agents(view: View, now: float) -> Iterable[Finding]:
-    """Check only nodes that have members. When an agent dies, `worker-lost` reports its workers."""
+    """Report agents that have stopped sending heartbeats, on nodes whose workers are still part of the job."""
     needed = {worker.node for worker in view.status.members}
     for node in view.status.nodes.values():
-        if node.up and node.node in needed and now - max(node.heard or 0.0, view.listening or 0.0) > TIMEOUT:
+        if node.up and node.node in needed and now - max(node.last_heartbeat or 0.0, view.listening or 0.0) > TIMEOUT:
             reason = f"no heartbeat from the agent of {node.node} for more than {TIMEOUT:.0f} s"
             hint = f"check that {node.host or node.node} is reachable and that its agent is running"
             yield Finding(AlertType.HEARTBEATS_MISSED, node.node, reason, hint, release=HEARTBEAT_RELEASE)
 
 
 def _job(view: View, now: float) -> Iterable[Finding]:
-    if _running(view) and view.status.members and view.deaf(now) and view.since_listening(now) > JOB_TIMEOUT:
+    if (
+        _running(view)
+        and view.status.members
+        and view.heartbeats_stopped(now)
+        and view.since_listening(now) > JOB_TIMEOUT
+    ):
         reason = f"no heartbeat from any worker for more than {JOB_TIMEOUT:.0f} s"
         hint = "check the broker and the network between it and the workers; training continues without the broker"
         yield Finding(
@@ -76,30 +81,33 @@ def _running(view: View) -> bool:
 
 
 # ---------------------------------------------------------------------------------------------------- Unreachable nodes
-# Nobody is evicted for it: what carries their heartbeats works. The gossip between them does not, and so one kind of
-# evidence is missing for the day when something does fail.
+# These nodes are not evicted, because their heartbeats still reach the broker. Without gossip, however, the failure
+# detector has one source of evidence less when a real failure occurs.
 
 
-FRESH = 3.0
+MAX_HEARTBEAT_AGE = 3.0
 UNREACHABLE_HOLD = 5.0
-_HINT = "is UDP between the nodes let through? Gossip listens on a free port of each node's address"
+_HINT = "allow UDP traffic between the nodes; gossip uses an ephemeral port on each node's address"
 
 
 def _unreachable(view: View, now: float) -> Iterable[Finding]:
-    """Find nodes that send heartbeats but cannot exchange gossip with their neighbors."""
-    heard = {
-        name: node.pulse
+    """Report nodes that can reach the broker but cannot exchange UDP gossip packets with other nodes."""
+    heartbeats = {
+        name: node.heartbeat
         for name, node in view.status.nodes.items()
-        if node.up and node.pulse is not None and node.heard is not None and now - node.heard <= FRESH
+        if node.up
+        and node.heartbeat is not None
+        and node.last_heartbeat is not None
+        and now - node.last_heartbeat <= MAX_HEARTBEAT_AGE
     }
     reasons = {
         name: f"{name} cannot reach most of the nodes that it probes, although its heartbeats arrive"
-        for name, pulse in heard.items()
-        if pulse.sick
+        for name, heartbeat in heartbeats.items()
+        if heartbeat.isolated
     }
-    if reports := {name: pulse.silent for name, pulse in heard.items() if pulse.silent}:
-        for name, by in count(reports, observers(heard, TRAIN), TRAIN).out.items():
-            if name in heard:
+    if reports := {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}:
+        for name, by in count(reports, observers(heartbeats, TRAIN), TRAIN).out.items():
+            if name in heartbeats:
                 reasons[name] = f"{', '.join(by)} cannot reach {name}; it is not evicted, because its heartbeats arrive"
     return [
         Finding(AlertType.NODE_UNREACHABLE, name, reason, _HINT, UNREACHABLE_HOLD) for name, reason in reasons.items()
@@ -114,25 +122,27 @@ LINK_RELEASE = 60.0
 
 
 def _link_errors(view: View, now: float) -> Iterable[Finding]:
-    """Links broke three times within ten minutes; a node that is at one end of more of them than any other is named."""
-    recent = [b for b in view.signs.breaks if now + view.ahead - b.at < LINK_FAILURE_WINDOW]
+    """Report the node with the most broken connections, if at least three of them broke within ten minutes."""
+    recent = [b for b in view.signals.breaks if now + view.ahead - b.at < LINK_FAILURE_WINDOW]
     if len(recent) < MIN_LINK_FAILURES:
         return
     ends = Counter(node for b in recent for node in (b.one, b.other))
     (worst, count), *rest = ends.most_common()
     others = sorted({b.one if b.other == worst else b.other for b in recent if worst in (b.one, b.other)})
-    look = f"look at the network between {worst} and {', '.join(others[:3])}"
-    reason = f"links of {worst} broke {count} times within ten minutes, though both ends lived: to {', '.join(others)}"
+    hint = f"check the network between {worst} and {', '.join(others[:3])}"
+    reason = (
+        f"connections from {worst} to {', '.join(others)} broke {count} times in ten minutes, although no worker failed"
+    )
     if count < MIN_LINK_FAILURES:
         return
-    # with a single partner either may be at fault
+    # If all broken connections lead to the same peer, either node may be at fault.
     at_fault = len(others) > 1 and count > max((n for _, n in rest), default=0)
-    cure = (
-        remediation.drain(view, worst, look)
+    action = (
+        remediation.drain(view, worst, hint)
         if at_fault
-        else remediation.Remediation(suggestion=look, remedy="", target="")
+        else remediation.Remediation(suggestion=hint, remedy="", target="")
     )
-    yield Finding(AlertType.LINK_ERRORS, worst, reason, **cure, release=LINK_RELEASE)
+    yield Finding(AlertType.LINK_ERRORS, worst, reason, **action, release=LINK_RELEASE)
 
 
 RULES = (

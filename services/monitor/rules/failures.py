@@ -1,4 +1,4 @@
-"""Failures: a script that raised, a process killed for memory, the restart budget, the whole job."""
+"""Alert rules for script exceptions, out-of-memory kills, the restart budget and failed jobs."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from reknit.status.exit_status import last_line
 
 from .rule import Rule
 
-NEARLY_SPENT = 0.8
+BUDGET_WARNING_FRACTION = 0.8
 RECOVERED_AFTER = 10.0  # Seconds for which restarted ranks must run before their failure alert is cleared.
 
 
 def failed(view: View, now: float) -> Iterable[Finding]:
-    """The user's script raised in a worker, and the worker is not back. In restart mode, a rank failed recently."""
+    """Report workers whose training script raised an exception and that have not been replaced yet.
+
+    In restart mode, report the rank that failed most recently.
+    """
     status = view.status
     if status.mode != "ring":
         failure, world = status.failure, status.world
@@ -31,35 +34,37 @@ def failed(view: View, now: float) -> Iterable[Finding]:
         where = f" in step {event.step}" if event.step >= 0 else ""
         slot = f", slot {event.slot}" if event.slot >= 0 else ""
         exit_ = view.incidents.exited.get(name)
-        hint = f"whole traceback: {exit_.log}" if exit_ and exit_.log else "reknit events --area worker"
+        hint = f"the full traceback is in {exit_.log}" if exit_ and exit_.log else "see `reknit events --area worker`"
         yield Finding(AlertType.WORKER_FAILED, name, f"{name} failed{where}{slot}: {last_line(event)}", hint)
 
 
 def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
-    """The kernel killed a worker for memory, and the worker is not back."""
+    """Report workers that the OOM killer terminated and that have not been replaced yet."""
     for name, event in view.incidents.exited.items():
         if event.out_of_memory:
-            reason = f"{name} on {event.node} was killed for memory after step {event.last_step}"
-            yield Finding(AlertType.OUT_OF_MEMORY, name, reason, "fewer workers a node, or a smaller micro-batch")
+            reason = f"{name} on {event.node} ran out of memory and was killed after step {event.last_step}"
+            yield Finding(
+                AlertType.OUT_OF_MEMORY, name, reason, "run fewer workers per node, or use a smaller micro-batch"
+            )
 
 
 def budget(view: View, _now: float) -> Iterable[Finding]:
-    """The job-wide restart budget is nearly spent."""
+    """Report that the job has used most of its allowed restarts."""
     status = view.status
     if status.world is None or status.spec is None or status.finished is not None:
         return
-    most, used = status.spec.max_restarts, status.world.restarts
-    if used and used >= math.ceil(NEARLY_SPENT * most):
-        reason = f"{used} of {most} restarts are spent; when all are, the job fails"
-        yield Finding(AlertType.RESTART_BUDGET_LOW, view.job, reason, "find out why workers die: reknit events")
+    limit, used = status.spec.max_restarts, status.world.restarts
+    if used and used >= math.ceil(BUDGET_WARNING_FRACTION * limit):
+        reason = f"{used} of {limit} restarts have been used; the job fails if it exceeds this limit"
+        yield Finding(AlertType.RESTART_BUDGET_LOW, view.job, reason, "find out why workers fail with `reknit events`")
 
 
 def job_failed(view: View, _now: float) -> Iterable[Finding]:
-    """The run failed."""
+    """Report that the run has failed."""
     end = view.status.finished
     if end is not None and end.outcome == "failed":
-        root = f" (it began at {end.root_worker})" if end.root_worker else ""
-        yield Finding(AlertType.JOB_FAILED, view.job, f"{end.reason}{root}", "fix the cause and run it again")
+        root = f" (root cause: {end.root_worker})" if end.root_worker else ""
+        yield Finding(AlertType.JOB_FAILED, view.job, f"{end.reason}{root}", "fix the error and run the job again")
 
 
 RULES = (

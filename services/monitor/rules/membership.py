@@ -7,57 +7,64 @@ from collections.abc import Iterable
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
-from reknit.status.json_report import learning_in_words
-from reknit.status.worker_counts import TO_GET_ONE
+from reknit.status.json_report import describe_sync_progress
+from reknit.status.worker_counts import ADD_WORKERS_HINT
 
 from . import remediation
 from .rule import Rule
 
 RECOVERY_SECONDS = 10.0
 RECOVERY_STEPS = 3.0
-"""A mended ring has committed a step after this many usual step times, and after MEND_SECONDS at the latest."""
+"""Recovery counts as stalled after this many typical step times or `RECOVERY_SECONDS`, whichever is longer."""
 LEAVING_SECONDS = 5.0
-WAIT_SECONDS = 60.0  # seconds that a job may wait for nodes none of which was lost
-SYNC_SECONDS = 120.0  # seconds that a newcomer may take to receive the state and catch up
+WAIT_SECONDS = 60.0  # Seconds for which a job may wait for nodes without an alert, if no worker was lost.
+SYNC_SECONDS = 120.0  # Seconds that a joining worker may take to receive the state and catch up.
 
 
 def _lost(view: View, _now: float) -> Iterable[Finding]:
-    """A worker was taken out of the world that was not to go, and is not back.
+    """Report workers that were removed from the job unexpectedly and have not been replaced yet.
 
-    One that went with its node is news until the others go on: nobody is there who would bring it back.
+    If the worker's node is also gone, no agent will replace the worker, so the alert is cleared when training resumes.
     """
     world = view.status.world
-    go_on = world is not None and world.status == "running" and not _is_recovering(view)
+    resumed = world is not None and world.status == "running" and not _is_recovering(view)
     for worker, reason in view.status.lost.items():
         known = view.status.workers.get(worker)
         node = view.status.nodes.get(known.node) if known is not None else None
-        if worker in view.status.apart:
+        if worker in view.status.partitioned:
             where = f"{worker} on {known.node}" if known is not None else worker
             hint = "check the network between its host and the other hosts; the worker rejoins automatically"
             yield Finding(AlertType.WORKER_PARTITIONED, worker, f"{where} is running but partitioned: {reason}", hint)
-        elif not go_on or node is None or node.up:
-            yield Finding(AlertType.WORKER_LOST, worker, reason, "reknit events --area worker shows how it ended")
+        elif not resumed or node is None or node.up:
+            yield Finding(
+                AlertType.WORKER_LOST, worker, reason, "see how the worker exited with `reknit events --area worker`"
+            )
 
 
 def _syncing(view: View, _now: float) -> Iterable[Finding]:
-    """A worker has come and is still receiving state, beside the ring or in it."""
+    """Report joining workers that are still receiving the training state."""
     for name, worker in view.status.workers.items():
-        if worker.state == "learning":
-            yield Finding(AlertType.WORKER_SYNCING, name, f"{name} joined and is receiving state")
+        if worker.state == "syncing":
+            yield Finding(AlertType.WORKER_SYNCING, name, f"{name} joined and is syncing the training state")
 
 
 def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
-    """A worker that learns does not catch up: until then it takes no part, and nobody waits for it."""
+    """Report joining workers that do not catch up in time. Training continues without them."""
     for name, worker in view.status.workers.items():
-        if worker.state == "learning":
-            where = learning_in_words(worker, view.status.committed)
+        if worker.state == "syncing":
+            where = describe_sync_progress(worker, view.status.committed)
             reason = f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {where}"
-            hint = "see its log; it must receive the state and apply results faster than the ring makes them"
+            hint = (
+                "check the worker's log; it must receive the state and apply updates faster than training produces them"
+            )
             yield Finding(AlertType.SYNC_STALLED, name, reason, hint, hold=SYNC_SECONDS)
 
 
 def _changed(view: View, _now: float) -> Iterable[Finding]:
-    """The world changed and no step is committed in it yet; who came or was lost is an alert of its own."""
+    """Report that the job is recovering from a membership change in which no worker joined or was lost.
+
+    Joining and lost workers have their own alerts.
+    """
     if _is_recovering(view):
         world = view.status.world
         assert world is not None
@@ -66,20 +73,23 @@ def _changed(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
-    """The world changed and for long no step has been committed in it."""
+    """Report that no step has been committed for a long time after a membership change."""
     if _is_recovering(view):
         world = view.status.world
         assert world is not None
-        usual = max((p.step_seconds for w in view.status.members if (p := w.pulse) is not None), default=0.0)
+        usual = max((p.step_seconds for w in view.status.members if (p := w.heartbeat) is not None), default=0.0)
         hold = max(RECOVERY_SECONDS, RECOVERY_STEPS * usual)
         reason = f"no step was committed in generation {world.generation} for {hold:.0f} s ({world.reason})"
-        yield Finding(AlertType.RECOVERY_STALLED, view.job, reason, "reknit status shows what each worker does", hold)
+        yield Finding(
+            AlertType.RECOVERY_STALLED, view.job, reason, "check the phase of each worker with `reknit status`", hold
+        )
 
 
 def _paused(view: View, _now: float) -> Iterable[Finding]:
-    """Too few workers: the job waits and keeps its state. If all nodes were taken away nobody waits.
+    """Report that the job is paused because it has too few workers.
 
-    Where nobody was lost, nodes were told to leave or have yet to come: that is news only if it lasts.
+    The alert is raised quickly if workers were lost, and only after a minute if nodes were drained or have not joined
+    yet. It is not raised if all nodes have left.
     """
     world, status = view.status.world, view.status
     if world is not None and world.status == "paused" and status.finished is None and not status.interrupted:
@@ -87,26 +97,26 @@ def _paused(view: View, _now: float) -> Iterable[Finding]:
             return  # The ranks are being stopped for a restart.
         reason = f"paused: waiting for {world.awaiting}" if world.awaiting else f"paused: {world.reason}"
         if status.lost:
-            # a node that was lost long ago is no reason to alarm while the others leave as they were asked to
+            # The delay avoids a false alarm if a node was lost earlier and the others are now leaving gracefully.
             yield Finding(
-                AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, view.job, reason, TO_GET_ONE, hold=LEAVING_SECONDS
+                AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, view.job, reason, ADD_WORKERS_HINT, hold=LEAVING_SECONDS
             )
         else:
-            yield Finding(AlertType.INSUFFICIENT_WORKERS, view.job, reason, TO_GET_ONE, hold=WAIT_SECONDS)
+            yield Finding(AlertType.INSUFFICIENT_WORKERS, view.job, reason, ADD_WORKERS_HINT, hold=WAIT_SECONDS)
 
 
 def _quarantined(view: View, now: float) -> Iterable[Finding]:
-    """New workers of a node are kept out for a while: it comes and goes, or its workers fail again and again."""
+    """Report nodes whose new workers are temporarily not admitted, because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
-        kept = [told for told in node.held.values() if told.until > now + view.ahead]
-        if node.up and kept:
-            longest = max(kept, key=lambda told: told.until)
-            hint = "reknit status --nodes shows until when; look at the machine and at the logs of its workers"
+        active = [quarantine for quarantine in node.held.values() if quarantine.until > now + view.ahead]
+        if node.up and active:
+            longest = max(active, key=lambda quarantine: quarantine.until)
+            hint = "check the machine and its worker logs; `reknit status --nodes` shows when the quarantine ends"
             yield Finding(AlertType.NODE_QUARANTINED, name, f"{name}: {longest.reason}", hint)
 
 
 def _is_recovering(view: View) -> bool:
-    """Return True from a change of a running world until the first step is committed in it."""
+    """Return whether a running job has not committed a step since its latest membership change."""
     status = view.status
     world = status.world
     if world is None or world.status != "running" or status.finished is not None or status.moved is None:
@@ -117,19 +127,25 @@ def _is_recovering(view: View) -> bool:
 # ------------------------------------------------------------------------------------------------------- Flapping nodes
 
 
-FLAPPING_QUARANTINE = 20.0  # seconds for which membership keeps a node out that flaps for the sixth time within minutes
+# Duration in seconds of the quarantine after a node flaps for the sixth time within minutes.
+FLAPPING_QUARANTINE = 20.0
 FLAPPING_RELEASE = 60.0
 
 
 def _flapping(view: View, now: float) -> Iterable[Finding]:
-    """Membership has kept a node out longer and longer, and it still comes and goes."""
+    """Report nodes that keep leaving and rejoining the job, even after being quarantined for it."""
     for name, node in view.status.nodes.items():
-        told = node.held.get("flapping")
-        if told is None or not node.up or told.seconds < FLAPPING_QUARANTINE or told.until <= now + view.ahead:
+        quarantine = node.held.get("flapping")
+        if (
+            quarantine is None
+            or not node.up
+            or quarantine.seconds < FLAPPING_QUARANTINE
+            or quarantine.until <= now + view.ahead
+        ):
             continue
-        reason = f"{name} comes and goes: it was there {told.count} times"
-        cure = remediation.drain(view, name, f"look at the machine of {name}, or leave it out")
-        yield Finding(AlertType.NODE_FLAPPING, name, reason, **cure, release=FLAPPING_RELEASE)
+        reason = f"{name} is flapping: it has joined {quarantine.count} times"
+        action = remediation.drain(view, name, f"check the machine of {name}, or remove it from the job")
+        yield Finding(AlertType.NODE_FLAPPING, name, reason, **action, release=FLAPPING_RELEASE)
 
 
 RULES = (

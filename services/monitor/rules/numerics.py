@@ -8,124 +8,134 @@ from reknit.events import SlotNotFinite, StepNotFinite, WorkerDiverged
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
-from reknit.status.json_report import inexact_in_words
+from reknit.status.json_report import describe_nondeterminism
 
 from .rule import Rule
 
 # ----------------------------------------------------------------------------------------------------------- Divergence
 
 
-AGAIN = 2  # divergences on one node, in one run, from which on its memory is suspected
-_REFUSED = {
-    "data": "has other data or labels than the others",
-    "gradient": "computes other gradients than the others from equal data and weights",
+REPEAT_THRESHOLD = 2  # A node's memory is suspected after this many divergences in one run.
+_EVICTION_REASONS = {
+    "data": "has different data or labels than the other workers",
+    "gradient": "computed different gradients than the other workers from the same data and weights",
 }
 _HINTS = {
-    "data": "compare its files with those of another node; nothing that it computed in that step was used",
+    "data": "compare the node's data files with another node's; no result of this worker was used in that step",
     "gradient": "check whether the script depends on untracked state, a file or an environment variable; if it does "
-    "not, test the node's processor and memory. No result of this worker was used in that step",
+    "not, test the node's CPU and memory. No result of this worker was used in that step",
 }
-_SHARED = (
-    "What a script does after the loop over the micro-batches must be the same on all workers: no clock, no file, no "
-    "ring.id, no loss of its own, nothing that is kept untracked"
+_DETERMINISM_HINT = (
+    "The code after the micro-batch loop must behave identically on all workers, so it must not depend on the "
+    "time, local files, ring.id, the worker's local loss or untracked state"
 )
-_HOW = {
-    "own": "it saw its own bits change",
-    "majority": "the majority agrees on others",
-    "script": "so many differ that its script has made them",
+_DETECTED_BY = {
+    "own": "the worker detected the corruption itself",
+    "majority": "it differs from the majority",
+    "script": "the difference is so large that the script must have caused it",
 }
-_OTHER = {"result": "another result of", "weights": "other weights in", "state": "another state after"}
+_DIFFERENCES = {
+    "result": "a different all-reduce result in",
+    "weights": "different weights in",
+    "state": "a different state after",
+}
 
 
 def _diverged(view: View, _now: float) -> Iterable[Finding]:
-    """A worker held other bits than the others and has not caught up again."""
+    """Report workers whose state or results differed from those of the other workers, until they have resynced."""
     for event in view.incidents.diverged.values():
-        if event.what in _REFUSED:
-            reason = f"{event.worker} on {event.node} {_REFUSED[event.what]} (step {event.step}); it was put out"
+        if event.what in _EVICTION_REASONS:
+            reason = (
+                f"{event.worker} on {event.node} {_EVICTION_REASONS[event.what]} (step {event.step}); it was evicted"
+            )
             yield Finding(AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.what])
             continue
-        hint = f"once can happen; if {event.node} does it again, test its memory"
+        hint = f"a single occurrence can be transient; if it recurs on {event.node}, test that node's memory"
         if event.by == "script":
-            hint = "see its log; if it does so again it is put out. " + _SHARED
-        yield Finding(AlertType.WORKER_DIVERGED, event.worker, f"{_told(event)}; it learns anew", hint)
+            hint = "check the worker's log; the worker will be evicted if it diverges again. " + _DETERMINISM_HINT
+        yield Finding(
+            AlertType.WORKER_DIVERGED, event.worker, f"{_describe_divergence(event)}; the worker is resyncing", hint
+        )
 
 
 def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
-    """Workers of one node diverged more than once in this run."""
+    """Report nodes on which a worker's results differed from the other workers' more than once in this run."""
     for node, events in view.incidents.nodes_diverged.items():
-        if len(events) >= AGAIN:
+        if len(events) >= REPEAT_THRESHOLD:
             steps = ", ".join(str(e.step) for e in events)
-            reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps}): bad memory is likely"
-            hint = f"take it out: reknit drain {node}; then test its memory (memtest86+, edac-util, rasdaemon)"
+            reason = (
+                f"workers on {node} diverged {len(events)} times in this run (steps {steps}); faulty memory is likely"
+            )
+            hint = f"run `reknit drain {node}`, and then test the node's memory (memtest86+, edac-util, rasdaemon)"
             yield Finding(AlertType.REPEATED_DIVERGENCE, node, reason, hint)
 
 
 def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
-    """Workers whose arithmetic differs take part, as --numerics relaxed allows, or the script is not reproducible."""
+    """Report that the run is not bitwise reproducible, because of `--numerics relaxed` or a nondeterministic script."""
     for worker, difference in view.status.inexact.items():
-        reason = f"the run is not exact: {inexact_in_words(worker, difference)}"
-        hint = "without --numerics relaxed it would be refused" if worker else ""
+        reason = f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
+        hint = "without --numerics relaxed, this worker would be rejected" if worker else ""
         yield Finding(AlertType.RUN_NONDETERMINISTIC, worker or view.job, reason, hint)
 
 
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
-    """Two workers measured the same micro-batch of an evaluation and got different values."""
+    """Report that two workers computed different results for the same micro-batch of an evaluation."""
     event = view.incidents.differed
     if event is not None:
         what = f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
-        reason = f"{event.worker} measured {what} otherwise than others: {event.detail} (there: {event.first})"
-        hint = "measure must give the same for the same weights and samples: no state of its own, no clock, no file"
+        reason = f"{event.worker} computed different results for {what}: {event.detail} (expected: {event.first})"
+        hint = "the evaluation function must depend only on the weights and samples, not on other state, time or files"
         yield Finding(AlertType.EVALUATION_MISMATCH, event.worker, reason, hint)
 
 
-def _told(event: WorkerDiverged) -> str:
-    held = f"{event.worker} on {event.node} held {_OTHER[event.what]} step {event.step}"
-    return f"{held} ({_HOW[event.by]}); none of it was committed"
+def _describe_divergence(event: WorkerDiverged) -> str:
+    summary = f"{event.worker} on {event.node} had {_DIFFERENCES[event.what]} step {event.step}"
+    return f"{summary} ({_DETECTED_BY[event.by]}); no corrupted data was committed"
 
 
 # ---------------------------------------------------------------------------------------------------- Non-finite values
-# A gradient alone may be not finite now and then in a healthy run of mixed precision: its scaler skips that step.
+# Occasional non-finite gradients are normal in mixed precision training, where the `GradScaler` skips those steps.
 
 
-MOST_SLOTS = 3
-MOST_SAMPLES = 8
-CALM = 10.0  # seconds without such a gradient until the alert is cleared
+MAX_SLOTS = 3
+MAX_SAMPLES = 8
+GRADIENT_RELEASE = 10.0  # Seconds without a non-finite gradient after which the alert is cleared.
 
 
 def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
-    """The loss is not finite since some step."""
+    """Report that the loss is NaN or infinite."""
     status = view.status
     if status.not_finite >= 0:
         value = "" if status.loss is None or status.loss == status.loss else " (nan)"
-        told = view.incidents.not_finite
-        first = told[0] if told is not None and told[0].step <= status.not_finite else None
-        reason = f"the loss is not finite{value} since step {status.not_finite}{_from(first)}"
-        where = f"; the newest checkpoint is of step {status.saving.step}" if status.saving.step >= 0 else ""
-        hint = f"stop and look at the samples and the learning rate of that step{where}"
+        events = view.incidents.not_finite
+        first = events[0] if events is not None and events[0].step <= status.not_finite else None
+        reason = f"the loss has been non-finite{value} since step {status.not_finite}{_origin(first)}"
+        where = f"; the latest checkpoint is at step {status.saving.step}" if status.saving.step >= 0 else ""
+        hint = f"stop the job, and check the samples and the learning rate of that step{where}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
 
 
 def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
-    """The loss is finite, the gradient of some step was not."""
-    told = view.incidents.not_finite
-    if told is not None and view.status.not_finite < 0:
-        newest = told[1]
-        reason = f"the gradient of step {newest.step} is not finite{_from(newest)}"
-        hint = "with a GradScaler that is usual now and then; without one the weights are spoilt"
-        yield Finding(AlertType.NON_FINITE_GRADIENT, view.job, reason, hint, release=CALM)
+    """Report a NaN or infinite gradient while the loss is finite."""
+    events = view.incidents.not_finite
+    if events is not None and view.status.not_finite < 0:
+        latest = events[1]
+        reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"
+        hint = "this is normal occasionally with a GradScaler; without one, the weights are now corrupted"
+        yield Finding(AlertType.NON_FINITE_GRADIENT, view.job, reason, hint, release=GRADIENT_RELEASE)
 
 
-def _from(event: StepNotFinite | None) -> str:
+def _origin(event: StepNotFinite | None) -> str:
     if event is None or not event.slots:
         return ""
-    rest = len(event.slots) - MOST_SLOTS
+    rest = len(event.slots) - MAX_SLOTS
     more = f" and {rest} more slots" if rest > 0 else ""
     step = f" of step {event.step}"
-    return f": it came from {', '.join(_slot(s) for s in event.slots[:MOST_SLOTS])}{more}{step}"
+    return f": it came from {', '.join(_slot(s) for s in event.slots[:MAX_SLOTS])}{more}{step}"
 
 
 def _slot(slot: SlotNotFinite) -> str:
-    ids = ", ".join(map(str, slot.samples[:MOST_SAMPLES])) + (", …" if len(slot.samples) > MOST_SAMPLES else "")
+    ids = ", ".join(map(str, slot.samples[:MAX_SAMPLES])) + (", …" if len(slot.samples) > MAX_SAMPLES else "")
     return f"slot {slot.slot} ({slot.worker}, samples {ids})"
 
 

@@ -1,6 +1,6 @@
-"""Chooses the remedy for a predicted failure, according to the job's settings.
+"""Chooses the corrective action for a predicted failure, according to the job's settings.
 
-The monitor only names the remedy in the alert. The membership service carries it out if the run can continue safely.
+The monitor only names the action in the alert. The membership service carries it out if the run can continue safely.
 """
 
 from __future__ import annotations
@@ -12,40 +12,47 @@ from reknit.services.monitor.state import View
 
 
 class Remediation(TypedDict):
-    """Fields of a finding."""
+    """The corrective action that an alert proposes, such as draining a node, and the suggestion shown to the user."""
 
     suggestion: str
     remedy: Remedy
     target: str
 
 
-def replace(view: View, worker: str, else_: str = "") -> Remediation:
-    """Another process takes the worker's place; `else_`: what to do by hand, where only that is asked for."""
+def replace(view: View, worker: str, fallback: str = "") -> Remediation:
+    """Return the alert fields that propose replacing a worker.
+
+    If the job only observes predicted failures, no action is proposed and the suggestion `fallback` is shown.
+    """
     mode = mode_of(view)
     if mode == "observe":
-        return Remediation(suggestion=else_, remedy="", target="")
-    said = "another worker takes its place before that" if mode == "act" else f"reknit drain {worker} --replace"
-    return Remediation(suggestion=said, remedy="replace", target=worker)
+        return Remediation(suggestion=fallback, remedy="", target="")
+    suggestion = "the worker will be replaced automatically" if mode == "act" else f"reknit drain {worker} --replace"
+    return Remediation(suggestion=suggestion, remedy="replace", target=worker)
 
 
-def drain(view: View, node: str, else_: str = "") -> Remediation:
-    """The node's workers leave it, if the job can do without them."""
+def drain(view: View, node: str, fallback: str = "") -> Remediation:
+    """Return the alert fields that propose draining a node.
+
+    If the job needs the node or only observes predicted failures, no action is proposed and the suggestion `fallback`
+    is shown.
+    """
     mode = mode_of(view)
     if mode == "observe" or not can_spare(view, node):
-        return Remediation(suggestion=else_, remedy="", target="")
-    said = f"{node} leaves the job before that" if mode == "act" else f"reknit drain {node}"
-    return Remediation(suggestion=said, remedy="drain", target=node)
+        return Remediation(suggestion=fallback, remedy="", target="")
+    suggestion = f"{node} will be drained automatically" if mode == "act" else f"reknit drain {node}"
+    return Remediation(suggestion=suggestion, remedy="drain", target=node)
 
 
 def mode_of(view: View) -> str:
-    """Return what is to follow from what is foreseen; a group that starts again at each change is left alone."""
+    """Return the job's `--predict-failures` mode. In restart mode, `act` becomes `suggest`, to avoid extra restarts."""
     spec = view.status.spec
     if spec is None:
         return "observe"
-    return "suggest" if view.status.mode != "ring" and spec.foresee == "act" else spec.foresee
+    return "suggest" if view.status.mode != "ring" and spec.predict_failures == "act" else spec.predict_failures
 
 
 def can_spare(view: View, node: str) -> bool:
-    """True if enough nodes with workers are left without this one."""
+    """Return whether the job would still have its minimum number of nodes without `node`."""
     others = {w.node for w in view.status.members if w.state != "leaving"} - {node}
     return len(others) >= max(1, view.status.spec.min_nodes if view.status.spec else 1)

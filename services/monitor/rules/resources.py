@@ -15,87 +15,87 @@ from .rule import Rule
 # --------------------------------------------------------------------------------------------------------------- Memory
 
 
-MEMORY_HORIZON = 600.0  # seconds to the end of the free memory at the present growth
+MEMORY_HORIZON = 600.0  # Raise the alert if memory is predicted to run out within this many seconds.
 MIN_MEMORY_GROWTH = 64 << 20
 HOLD = 10.0
 RELEASE = 30.0
 MIB = 1 << 20
-STILL = 0.25  # share of the time in which nothing on the node could go on for want of memory
-STILL_FOR = 15.0
+PRESSURE_THRESHOLD = 0.25  # Fraction of the time for which all tasks on the node were stalled on memory (Linux PSI).
+PRESSURE_HOLD = 15.0
 
 
 def _memory_growth(view: View, _now: float) -> Iterable[Finding]:
-    """A node's workers fill its free memory soon; named is the one that grows fastest."""
+    """Report nodes that will run out of memory soon, naming the worker whose memory grows fastest."""
     trends: dict[str, dict[str, Trend]] = {}
     for worker in view.status.members:
-        if trend := view.signs.memory.get(worker.worker):
+        if trend := view.signals.memory.get(worker.worker):
             trends.setdefault(worker.node, {})[worker.worker] = trend
     return [f for node, found in trends.items() if node in view.status.nodes for f in _on_node(view, node, found)]
 
 
 def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Finding]:
-    pulse = view.status.nodes[node].pulse
-    if pulse is None or pulse.memory_free <= 0:
+    heartbeat = view.status.nodes[node].heartbeat
+    if heartbeat is None or heartbeat.memory_free <= 0:
         return
     slopes = {w: slope for w, t in trends.items() if t.grown >= MIN_MEMORY_GROWTH and (slope := t.slope()) > 0}
     if not slopes:
         return
     fastest = max(slopes, key=lambda w: (slopes[w], w))
-    left = pulse.memory_free / sum(slopes.values())
+    left = heartbeat.memory_free / sum(slopes.values())
     if runs_out(left, trends[fastest].span, MEMORY_HORIZON):
-        pace, free = slopes[fastest] * 60 / MIB, pulse.memory_free // MIB
-        lasts = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} seconds"
+        rate, free = slopes[fastest] * 60 / MIB, heartbeat.memory_free // MIB
+        remaining = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} seconds"
         reason = (
-            f"{fastest} on {node} grows by {pace:.0f} MiB a minute; the {free} MiB that are free there last for "
-            f"about {lasts}"
+            f"the memory use of {fastest} on {node} is growing by {rate:.0f} MiB per minute; the node's {free} "
+            f"MiB of free memory will run out in about {remaining}"
         )
-        cure = remediation.replace(view, fastest, "look for what the script keeps from step to step")
-        yield Finding(AlertType.MEMORY_GROWTH, fastest, reason, **cure, hold=min(HOLD, left / 10), release=RELEASE)
+        action = remediation.replace(view, fastest, "check for a memory leak, such as tensors kept across steps")
+        yield Finding(AlertType.MEMORY_GROWTH, fastest, reason, **action, hold=min(HOLD, left / 10), release=RELEASE)
 
 
 def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
-    """All work on a node stands still again and again, until memory is found: the kernel will soon kill somebody."""
+    """Report nodes that are frequently stalled on memory, which often precedes an out-of-memory kill."""
     for name, node in view.status.nodes.items():
-        share = node.pulse.pressure.get("memory", 0.0) if node.up and node.pulse is not None else 0.0
-        if share >= STILL:
-            reason = f"{name} stands still {share:.0%} of the time for want of memory"
-            cure = remediation.drain(view, name, f"see what else runs on {name}, or give it fewer workers")
-            yield Finding(AlertType.MEMORY_PRESSURE, name, reason, **cure, hold=STILL_FOR, release=RELEASE)
+        share = node.heartbeat.pressure.get("memory", 0.0) if node.up and node.heartbeat is not None else 0.0
+        if share >= PRESSURE_THRESHOLD:
+            reason = f"{name} is stalled on memory {share:.0%} of the time"
+            action = remediation.drain(view, name, f"check what else runs on {name}, or run fewer workers on it")
+            yield Finding(AlertType.MEMORY_PRESSURE, name, reason, **action, hold=PRESSURE_HOLD, release=RELEASE)
 
 
 # ----------------------------------------------------------------------------------------------------------- Disk space
 
 
-DISK_HORIZON = 900.0  # seconds to the end of the disk at the present growth
+DISK_HORIZON = 900.0  # Raise the alert if the disk is predicted to be full within this many seconds.
 MIN_DISK_GROWTH = 16 << 20
-LEAST_FREE = 64 << 20  # bytes below which a disk counts as full whatever it does
+MIN_FREE_BYTES = 64 << 20  # A disk with fewer free bytes is always reported, regardless of its trend.
 
 
 def _disk_space_low(view: View, _now: float) -> Iterable[Finding]:
-    """A disk is full soon. Where the others' fills as well it may be the same one, and nobody is helped by leaving."""
+    """Report nodes whose disk is nearly full. If all nodes are affected, they may share a disk, so none is drained."""
     found = {name: why for name in view.status.nodes if (why := _full_soon(view, name))}
     for node, reason in found.items():
-        by_hand = f"make room on the disk of {node}'s logs, or keep fewer checkpoints there"
+        hint = f"free up space on the log disk of {node}, or keep fewer checkpoints there"
         others = {w.node for w in view.status.members} - found.keys()
-        cure = remediation.drain(view, node, by_hand)
+        action = remediation.drain(view, node, hint)
         if not others:
-            cure = remediation.Remediation(suggestion=by_hand, remedy="", target="")
-        yield Finding(AlertType.DISK_SPACE_LOW, node, reason, **cure, hold=HOLD, release=RELEASE)
+            action = remediation.Remediation(suggestion=hint, remedy="", target="")
+        yield Finding(AlertType.DISK_SPACE_LOW, node, reason, **action, hold=HOLD, release=RELEASE)
 
 
 def _full_soon(view: View, node: str) -> str:
-    pulse, trend = view.status.nodes[node].pulse, view.signs.disks.get(node)
-    if pulse is None or trend is None or pulse.disk_free <= 0 or not view.status.nodes[node].up:
+    heartbeat, trend = view.status.nodes[node].heartbeat, view.signals.disks.get(node)
+    if heartbeat is None or trend is None or heartbeat.disk_free <= 0 or not view.status.nodes[node].up:
         return ""
-    free = pulse.disk_free
-    if free < LEAST_FREE:
-        return f"the disk of {node}'s logs has {free // MIB} MiB left"
+    free = heartbeat.disk_free
+    if free < MIN_FREE_BYTES:
+        return f"the log disk of {node} has {free // MIB} MiB left"
     slope = trend.slope() if trend.grown >= MIN_DISK_GROWTH else 0.0
     if slope <= 0 or not runs_out(free / slope, trend.span, DISK_HORIZON):
         return ""
     return (
-        f"the disk of {node}'s logs fills by {slope * 60 / MIB:.0f} MiB a minute; its {free // MIB} MiB last for "
-        f"about {free / slope / 60:.0f} minutes"
+        f"the log disk of {node} is filling at {slope * 60 / MIB:.0f} MiB per minute; the remaining {free // MIB} "
+        f"MiB will run out in about {free / slope / 60:.0f} minutes"
     )
 
 

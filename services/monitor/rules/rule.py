@@ -12,11 +12,11 @@ from reknit.status.alerts import AlertType
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rule:
-    """A function that checks a job for some conditions.
+    """An alert rule: a function that checks a job for problems, and the alerts that it controls.
 
     Attributes:
         alerts: The alerts that this rule, and no other, raises and clears.
-        check: Takes the job's state and the monotonic time. Returns the findings, or None if it lacks information.
+        check: Takes the job's state and the monotonic time. Returns the problems found, or None if it lacks data.
         clears_at_end: Whether the alerts are cleared when the run finishes.
         heartbeat_seconds: For how long the monitor must have received heartbeats before it can evaluate the rule.
             None if the rule does not depend on heartbeats.
@@ -28,10 +28,10 @@ class Rule:
     heartbeat_seconds: float | None = None
 
     def evaluate(self, view: View, now: float) -> Iterable[Finding] | None:
-        """Return the conditions that hold now, or None if that is unknown and the alerts must stay unchanged."""
+        """Run the alert rule on a job, and return the problems found, or None if there is not enough data to decide."""
         if self.clears_at_end and view.status.finished is not None:
             return ()
         needed = self.heartbeat_seconds
-        if needed is not None and (view.deaf(now) or view.since_listening(now) < needed):
+        if needed is not None and (view.heartbeats_stopped(now) or view.since_listening(now) < needed):
             return None
         return self.check(view, now)

@@ -1,7 +1,7 @@
-"""Rules about slow workers and unevenly distributed slots.
+"""Alert rules for slow workers and unevenly distributed micro-batches.
 
-Workers are compared by their compute time per slot, because the all-reduce makes their step times equal. A node with
-a label such as `speed=0.5` is compared with the speed that it declares.
+Workers are compared by their compute time per micro-batch, because the all-reduce makes their step times equal. A node
+with a label such as `speed=0.5` is compared with the speed that it declares.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from reknit.config.labels import speed_of
 from reknit.runtime.formatting import counted
-from reknit.sampling.micro_batch_assignment import soonest
+from reknit.sampling.micro_batch_assignment import optimal_step_seconds
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import SAMPLE_INTERVAL
@@ -21,91 +21,104 @@ from . import remediation
 from .rule import Rule
 
 RAISE_AT = 2.0
-CLEAR_AT = 1.5  # times the median of the others
+CLEAR_AT = 1.5  # Like `RAISE_AT`, a multiple of the median compute time of the other workers.
 HOLD = 10.0
 RELEASE = 5.0
-LEAST_SECONDS = 0.002  # differences below this, a slot, are noise
-WASTED = 0.25  # part of the workers' time in which they wait for each other, for want of slots
-LEAST_WASTED = 0.02  # and the least seconds of it, a step
-HELD_UP = 0.8  # part of a step's compute time that must do without the slowest worker for it to be named
-FINER = range(2, 9)  # times as many slots that are thought of
+NOISE_SECONDS = 0.002  # Smaller differences in the compute time per slot are treated as noise.
+IDLE_FRACTION = 0.25  # Fraction of the compute time that workers must be idle for a load imbalance alert.
+MIN_IDLE_SECONDS = 0.02  # Minimum idle seconds per step for that alert.
+DRAIN_THRESHOLD = 0.8  # Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
+SLOT_FACTORS = range(2, 9)  # The factors by which an alert may suggest multiplying the number of slots.
 
 
 def _compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
-    """Return how long each worker computes a slot, and how long it should by the median of the others; {}: only one."""
+    """Return each worker's actual and expected seconds per micro-batch. Empty if there is only one worker.
+
+    The expected time is the median of the other workers, adjusted for the declared speeds of the nodes.
+    """
     seconds = _seconds(view, now)
-    speeds = {w: _said(view, w) for w in seconds}
-    ordered = sorted(own * speeds[w] for w, own in seconds.items())
+    speeds = {w: _declared_speed(view, w) for w in seconds}
+    ordered = sorted(actual * speeds[w] for w, actual in seconds.items())
     if len(ordered) < 2:
         return {}
-    return {w: (own, median_without(ordered, own * speeds[w]) / speeds[w]) for w, own in seconds.items()}
+    return {w: (actual, median_without(ordered, actual * speeds[w]) / speeds[w]) for w, actual in seconds.items()}
 
 
 def slowness(view: View, now: float) -> dict[str, float]:
-    """Return how many times as long as the others each worker computes, 1 if the difference is noise."""
+    """Return the ratio of actual to expected compute time for each worker, or 1 if the difference is only noise."""
     times = _compute_times(view, now)
-    return {w: own / usual if own - usual >= LEAST_SECONDS else 1.0 for w, (own, usual) in times.items()}
+    return {
+        w: actual / expected if actual - expected >= NOISE_SECONDS else 1.0 for w, (actual, expected) in times.items()
+    }
 
 
 def _straggler(view: View, now: float) -> Iterable[Finding]:
-    """A worker computes much slower than the others."""
-    for worker, (own, usual) in _compute_times(view, now).items():
+    """Report workers that compute much more slowly than the others."""
+    for worker, (actual, expected) in _compute_times(view, now).items():
         limit = CLEAR_AT if (AlertType.STRAGGLER.value.name, worker) in view.raised else RAISE_AT
-        if own <= limit * usual or own - usual < LEAST_SECONDS:
+        if actual <= limit * expected or actual - expected < NOISE_SECONDS:
             continue
-        node, speed = view.status.workers[worker].node, _said(view, worker)
+        node, speed = view.status.workers[worker].node, _declared_speed(view, worker)
         reason = (
-            f"{worker} on {node} computes a slot in {own * 1e3:.0f} ms, the others in {usual * speed * 1e3:.0f} ms "
-            f"({own / usual:.1f} times as long{f' as its speed={speed:g} allows' if speed != 1 else ''})"
+            f"{worker} on {node} takes {actual * 1e3:.0f} ms per micro-batch, "
+            f"and the other workers take {expected * speed * 1e3:.0f} ms "
+            f"({actual / expected:.1f} times as long{f' as expected for speed={speed:g}' if speed != 1 else ''})"
         )
         hint = (
-            f"see what else runs on {node}; the plan gives it fewer slots meanwhile. "
-            f"If that machine is just slower, start it with --label speed={speed * usual / own:.1g}"
+            f"check what else runs on {node}; the worker is assigned fewer micro-batches in the meantime. If the "
+            f"machine is simply slower, start it with --label speed={speed * expected / actual:.1g}"
         )
         yield Finding(AlertType.STRAGGLER, worker, reason, hint, hold=HOLD, release=RELEASE)
 
 
 def _seconds(view: View, now: float) -> dict[str, float]:
-    """How long each worker that has slots computes one."""
+    """Return the compute time per micro-batch, in seconds, of each worker that is assigned micro-batches."""
     return {p.worker: p.compute_seconds for p in view.fresh(now) if p.slots > 0 and p.compute_seconds > 0}
 
 
-def _said(view: View, worker: str) -> float:
-    """How fast a worker's node says that it is."""
+def _declared_speed(view: View, worker: str) -> float:
+    """Return the relative speed that a worker's node declares in its `speed` label, or 1 by default."""
     node = view.status.nodes.get(view.status.workers[worker].node)
     return speed_of(node.labels) or 1.0 if node else 1.0
 
 
 def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
-    """Workers wait for each other, and more slots, or one worker less, would help."""
+    """Report that workers are often idle, if smaller micro-batches or removing the slowest worker would help."""
     seconds, slots, terms = _seconds(view, now), view.status.slots, view.status.terms
     if len(seconds) < 2 or terms is None or sum(p.slots for p in view.fresh(now)) != slots:
-        return  # not everybody was heard
+        return  # The heartbeats of some workers are missing.
     each = list(seconds.values())
-    takes, ideal = soonest(slots, each), slots / sum(1 / took for took in each)
-    wasted = WASTED if (AlertType.LOAD_IMBALANCE.value.name, view.job) not in view.raised else WASTED / 2
-    if takes - ideal < max(LEAST_WASTED, wasted * takes):
+    step_seconds, ideal = optimal_step_seconds(slots, each), slots / sum(1 / took for took in each)
+    wasted = IDLE_FRACTION if (AlertType.LOAD_IMBALANCE.value.name, view.job) not in view.raised else IDLE_FRACTION / 2
+    if step_seconds - ideal < max(MIN_IDLE_SECONDS, wasted * step_seconds):
         return
-    enough, samples = (takes + ideal) / 2, terms.micro_batch
-    finer = next((n for n in FINER if samples and samples % n == 0 and soonest(n * slots, each) / n < enough), 0)
+    enough, samples = (step_seconds + ideal) / 2, terms.micro_batch
+    finer = next(
+        (
+            n
+            for n in SLOT_FACTORS
+            if samples and samples % n == 0 and optimal_step_seconds(n * slots, each) / n < enough
+        ),
+        0,
+    )
     slowest = max(seconds, key=lambda worker: (seconds[worker], worker))
-    without = soonest(slots, [took for worker, took in seconds.items() if worker != slowest])
+    without = optimal_step_seconds(slots, [took for worker, took in seconds.items() if worker != slowest])
     hints = []
     if finer:
-        size = f"{counted(samples // finer, 'sample')} a micro-batch instead of {samples}"
-        hints.append(f"the same batch in smaller pieces: --slots {finer * slots}, and {size}")
-    if without < HELD_UP * takes:
-        hints.append(f"`reknit drain {slowest}`: without it that takes {without * 1e3:.0f} ms")
+        size = f"a micro-batch size of {samples // finer} instead of {samples}"
+        hints.append(f"split the same batch into smaller micro-batches: use --slots {finer * slots} and {size}")
+    if without < DRAIN_THRESHOLD * step_seconds:
+        hints.append(f"run `reknit drain {slowest}`, which would reduce the compute time to {without * 1e3:.0f} ms")
     if hints:
         reason = (
-            f"{counted(slots, 'slot')} cannot be shared out well among {counted(len(each), 'worker')} like these: "
-            f"they wait for each other {1 - ideal / takes:.0%} of the {takes * 1e3:.0f} ms that a step is computed"
+            f"{counted(slots, 'slot')} cannot be balanced across these {counted(len(each), 'worker')}, which are "
+            f"idle for {1 - ideal / step_seconds:.0%} of the {step_seconds * 1e3:.0f} ms of compute time per step"
         )
         yield Finding(AlertType.LOAD_IMBALANCE, view.job, reason, "; or ".join(hints), hold=3 * HOLD, release=3 * HOLD)
 
 
 def median_without(ordered: list[float], value: float) -> float:
-    """Return the median of sorted values, at least two, less one that equals `value`."""
+    """Return the median of a sorted list of at least two values, excluding one occurrence of `value`."""
     at, left = bisect.bisect_left(ordered, value), len(ordered) - 1
 
     def nth(i: int) -> float:
@@ -117,30 +130,32 @@ def median_without(ordered: list[float], value: float) -> float:
 # ------------------------------------------------------------------------------------------------- Worsening stragglers
 
 
-SLOW = 3.0  # times as long as the others
-WORSE = 1.5  # the last third of what was seen, in terms of the first
-ENOUGH = 60.0  # seconds of it
+MIN_SLOWDOWN = 3.0  # Minimum ratio of the worker's compute time to that of the others.
+MIN_WORSENING = 1.5  # Minimum ratio of the slowdown in the last third of the samples to that in the first third.
+MIN_WORSENING_SECONDS = 60.0  # Minimum number of seconds that the samples must span.
 WORSENING_RELEASE = 10.0
 
 
 def _worsening(view: View, _now: float) -> Iterable[Finding]:
-    """A worker computes much slower than the others, and slower all the time."""
-    for worker, trend in view.signs.slowness.items():
+    """Report stragglers that keep getting slower."""
+    for worker, trend in view.signals.slowness.items():
         known, values = view.status.workers.get(worker), [value for _, value in trend.samples]
         third = len(values) // 3
-        if known is None or trend.span < ENOUGH or trend.slope() <= 0:
+        if known is None or trend.span < MIN_WORSENING_SECONDS or trend.slope() <= 0:
             continue
         first, last = sum(values[:third]) / third, sum(values[-third:]) / third
-        if last < SLOW or last < WORSE * first:
+        if last < MIN_SLOWDOWN or last < MIN_WORSENING * first:
             continue
         reason = (
-            f"{worker} on {known.node} gets slower and slower: a slot takes {last:.1f} times as long as the others', "
-            f"{first:.1f} times {trend.span / 60:.0f} minutes ago"
+            f"{worker} on {known.node} is slowing down: it takes {last:.1f} times as long per micro-batch as the "
+            f"other workers, up from {first:.1f} times {trend.span / 60:.0f} minutes ago"
         )
-        see = f"see what else runs on {known.node}, and whether its processor is hot"
-        helped = known.node not in view.signs.replaced  # another process there was as slow: it is the machine
-        cure = remediation.replace(view, worker, see) if helped else remediation.drain(view, known.node, see)
-        yield Finding(AlertType.STRAGGLER_WORSENING, worker, reason, **cure, hold=HOLD, release=WORSENING_RELEASE)
+        hint = f"check what else runs on {known.node}, and whether its CPU is overheating"
+        first_time = (
+            known.node not in view.signals.replaced
+        )  # If a replacement also slowed down, the machine is at fault.
+        action = remediation.replace(view, worker, hint) if first_time else remediation.drain(view, known.node, hint)
+        yield Finding(AlertType.STRAGGLER_WORSENING, worker, reason, **action, hold=HOLD, release=WORSENING_RELEASE)
 
 
 RULES = (

@@ -1,1 +1,1 @@
-"""Typed events, heartbeats and questions over NATS, and the log that stores every event."""
+"""The NATS client: typed events, heartbeats, request-reply, and the event log."""

@@ -1,4 +1,4 @@
-"""Every use of nats-py's private API.
+"""Wrappers for the private APIs of nats-py that reknit uses.
 
 pyproject.toml limits nats-py to the versions that this module was tested with. Before raising that limit, run
 tests/integration/bus/test_compat.py and tests/integration/security/test_broker.py, including its slow tests.
@@ -43,10 +43,10 @@ class TlsClient(Client):
 
 
 class _TlsTransport(TcpTransport):
-    """A transport that closes the TCP socket directly.
+    """A TLS transport for nats-py that closes the TCP socket without a TLS shutdown.
 
-    nats-py's transport waits 30 seconds for the TLS shutdown of an unresponsive broker, which delays reconnecting.
-    It also logs a warning whenever a broker closes the connection.
+    nats-py's transport waits 30 seconds for the TLS shutdown of an unresponsive broker, which delays reconnecting. It
+    also logs a warning whenever a broker closes the connection.
     """
 
     _tcp: asyncio.BaseTransport | None = None

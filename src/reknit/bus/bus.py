@@ -1,8 +1,11 @@
-"""The bus: typed events and heartbeats of jobs over one NATS connection.
+"""Publishes and receives typed events and heartbeats over one NATS connection.
 
-Used like this: `bus = await Bus.connect(endpoint, source="w1")`; `await bus.publish(job, event)` stores an event and
-returns its sequence; `bus.post(job, event)` does it later, in order, whatever happens to the broker meanwhile;
-`await bus.follow(callback, job=job)` hears every event once, in order, the old ones first.
+Example::
+
+    bus = await Bus.connect(endpoint, source="w1")
+    seq = await bus.publish(job, event)  # Waits until the event is stored.
+    bus.post(job, event)  # Publishes in the background, and retries during broker outages.
+    await bus.follow(callback, job=job)  # Delivers stored events, then new ones, in order.
 
 docs/architecture.md describes the design. The main parts are `connection` (core NATS), `event_log` (the JetStream
 stream), `envelope` (event encoding), `follow` (subscribing to events) and `outbox` (publishing in the background).
@@ -19,13 +22,13 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import AREAS, AnyPulse, Event, NodeHeartbeat, Pulse, WorkerHeartbeat, WorldChanged
+from reknit.events import AREAS, AnyHeartbeat, Event, Heartbeat, NodeHeartbeat, WorkerHeartbeat, WorldChanged
 from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.runtime import log, msgpack_codec
 from reknit.runtime.errors import ReknitError, StaleWorld, UsageError, WireError
 
 from .connection import Connection, RequestError
-from .envelope import Received, opened, sealed
+from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog, State
 from .follow import Follow, subjects
 from .jetstream import Stored
@@ -33,7 +36,7 @@ from .key_login import KeyLogin
 from .lost_log import FILLER
 from .nats_micro import Micro
 from .outbox import Outbox
-from .request_reply import RequestServer, ask_once, request
+from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
 
 __all__ = ["Bus", "Received"]
@@ -42,31 +45,34 @@ _log = log.get("bus")
 
 
 class Bus:
-    """Events and heartbeats over one connection. Not thread-safe: everything on the loop that connected it."""
+    """An asyncio NATS client that publishes and receives a job's events, heartbeats and service requests.
+
+    This class is not thread-safe. Use it only on the event loop that connected it, or use `BusThread`.
+    """
 
     def __init__(self, connection: Connection, endpoint: Endpoint, source: str) -> None:
-        self.source = source  # who we are, in every event of ours
-        self.unreadable: Counter[str] = Counter()  # messages that did not decode, by subject; each is skipped
+        self.source = source  # Publisher name that is attached to every event.
+        self.unreadable: Counter[str] = Counter()  # Number of skipped undecodable messages, by subject.
         self._connection = connection
         self.endpoint = endpoint
-        self._journal = EventLog(connection, replicas=endpoint.replicas)
-        self._outbox = Outbox(self._journal)
+        self._event_log = EventLog(connection, replicas=endpoint.replicas)
+        self._outbox = Outbox(self._event_log)
         self._follows: set[Follow] = set()
-        self._news = ServerAdvisories(connection)
-        self._answers = RequestServer(connection)
-        self.micro = Micro(connection, self._answers)  # answers to `$SRV.PING` and the like
+        self._advisories = ServerAdvisories(connection)
+        self._request_server = RequestServer(connection)
+        self.micro = Micro(connection, self._request_server)  # Responds to NATS service discovery requests.
         self._checking: asyncio.Task[None] | None = None
         self._state: State | None = None
-        self.on_loss: list[Callable[[], object]] = []  # called when the broker has come back without events that it had
-        connection.on_back.append(self._came_back)
+        self.on_loss: list[Callable[[], object]] = []  # Called when the broker is found to have lost events.
+        connection.on_reconnect.append(self._on_reconnect)
 
     @classmethod
     async def connect(cls, endpoint: Endpoint, *, source: str, timeout: float = 10.0) -> Bus:
-        """Connect, and make the event stream if nobody has yet.
+        """Connect to the broker and create the event log if it does not exist.
 
         Raises:
-            ControlPlaneUnreachable: no broker answers within `timeout` seconds; the text names the URL.
-            Unauthorized: it refused the credentials (at once).
+            ControlPlaneUnreachable: If no broker responds within `timeout` seconds.
+            Unauthorized: If the broker rejects the credentials. This is not retried.
         """
         deadline = time.monotonic() + timeout
         login = KeyLogin(endpoint) if endpoint.key else None
@@ -75,10 +81,10 @@ class Bus:
         )
         bus = cls(connection, endpoint, source)
         try:
-            await bus._news.elections(bus._journal.reads.interrupt, bus._read_again)
-            bus._state = await bus._journal.ensure(deadline)
+            await bus._advisories.elections(bus._event_log.reads.interrupt, bus._read_again)
+            bus._state = await bus._event_log.ensure(deadline)
             if login is not None and login.role == "service":
-                await bus.serve("log", "lift", bus._journal.lift_for)
+                await bus.serve("log", "lift", bus._event_log.lift_for)
         except BaseException:
             await bus.close()
             raise
@@ -86,132 +92,146 @@ class Bus:
 
     @property
     def client_id(self) -> int:
-        """The broker's number for our connection; another one after each reconnect."""
+        """The ID that the broker assigned to this connection. It changes on every reconnect."""
         return self._connection.client_id
 
     @property
     def connected(self) -> bool:
-        """True while the connection stands."""
+        """Whether the client is currently connected to the broker."""
         return self._connection.connected
 
     @property
     def dropped(self) -> dict[str, int]:
-        """What was lost on our side, by cause or subject: posts (`full`, `forbidden`, `refused`) and live messages.
+        """The number of messages that this client has dropped.
 
-        Dropped live messages of stored events are read from the log afterwards; the numbers only tell that we are slow.
+        Outgoing events are counted by cause (`full`, `forbidden` or `refused`), and incoming messages by NATS subject.
+        Dropped incoming events are later read from the event log, so their counts only indicate a slow subscriber.
         """
         return dict(self._outbox.dropped + self._connection.dropped)
 
     @property
     def ahead(self) -> float:
-        """What the broker's clock shows, in seconds since the epoch, less our monotonic clock; see `measure`."""
+        """The offset in seconds to add to `time.monotonic()` to get the Unix time on the broker's clock."""
         return self._state.ahead if self._state is not None else 0.0
 
     async def measure(self, deadline: float = 5.0) -> None:
-        """Look at the broker's clock again: clocks drift, and somebody may set one."""
-        self._note_state(await self._journal.ensure(time.monotonic() + deadline))
+        """Update the measured offset between the broker's clock and the local clock, which can drift apart."""
+        self._update_state(await self._event_log.ensure(time.monotonic() + deadline))
 
     @property
     def unsent(self) -> int:
-        """Posted events that are not stored yet."""
+        """The number of events that are queued for publishing and that the broker has not stored yet."""
         return len(self._outbox)
 
     async def close(self) -> None:
-        """End all of it at once; what was posted and is not stored yet is lost (see `flush`)."""
+        """Close the broker connection immediately. Call `flush` first, or events that are still queued are lost."""
         for follow in list(self._follows):
             await follow.stop()
         self._follows.clear()
         await self._outbox.stop()
-        await self._answers.tasks.stop()
+        await self._request_server.tasks.stop()
         if self._checking is not None:
             self._checking.cancel()
             await asyncio.wait({self._checking})
-        await self._news.close()
+        await self._advisories.close()
         await self._connection.close()
 
-    # ------------------------------------------------------------------------------------------------- events out
+    # Publishing events
 
     async def publish(
         self,
         job: str,
         event: Event,
         *,
-        id: str | None = None,  # noqa: A002 - the name CloudEvents gives it
+        id: str | None = None,  # noqa: A002 - the CloudEvents attribute name
         expect_last: int | None = None,
         trace: str = "",
         deadline: float = 10.0,
     ) -> int:
-        """Store an event once and return its sequence; tried again with the same id until it is acknowledged.
+        """Append an event to the event log and return its sequence number.
 
-        Of events of one kind in one job that have the same `id` one is stored within two minutes, whoever publishes it.
-        With `expect_last` it is refused unless that is the sequence of the newest event of this kind in this job (0:
-        none yet).
+        The event is resent with the same ID until the broker acknowledges it, and is stored only once.
+
+        Args:
+            job: Name of the job.
+            event: The event to publish.
+            id: Deduplication ID. Of the events with the same job, type and ID within two minutes, only the first is
+                stored, even if the publishers differ. Default: a random ID.
+            expect_last: For compare-and-set, the expected sequence number of the job's latest event of this type, or 0
+                if there should be none.
+            trace: The W3C `traceparent` to attach.
+            deadline: Timeout in seconds.
 
         Raises:
-            StaleWorld: `expect_last` does not hold.
-            ControlPlaneUnreachable: not acknowledged within `deadline` seconds; it may or may not be stored.
-            Unauthorized: the broker forbids it.
-            ReknitError: the broker will never take it (too large, for instance).
+            StaleWorld: If the latest event does not match `expect_last`.
+            ControlPlaneUnreachable: If the timeout expires. The event may or may not have been stored.
+            Unauthorized: If the credentials do not permit publishing this event.
+            ReknitError: If the broker rejects the event permanently, for example because it is too large.
         """
-        letter = sealed(job, event, source=self.source, id=id, trace=trace)
+        message = encode_event(job, event, source=self.source, id=id, trace=trace)
         until = time.monotonic() + deadline
         while True:
             try:
-                return await self._journal.append(
-                    letter.subject, letter.data, letter.headers, expect_last=expect_last, deadline=until
+                return await self._event_log.append(
+                    message.subject, message.data, message.headers, expect_last=expect_last, deadline=until
                 )
             except StaleWorld:
-                if 0 < (expect_last or 0) < self._journal.first and not isinstance(event, WorldChanged):
-                    expect_last = 0  # what it shall follow was lost with the log; the world is put back by the agents
+                if 0 < (expect_last or 0) < self._event_log.first and not isinstance(event, WorldChanged):
+                    expect_last = 0  # The expected event was lost. Only memberships are restored by agents.
                     continue
-                passed = await self._last_of_unreadable(letter.subject, expect_last or 0, until)
-                if not passed:
+                last_unreadable = await self._last_of_unreadable(message.subject, expect_last or 0, until)
+                if not last_unreadable:
                     raise
-                expect_last = passed
+                expect_last = last_unreadable
 
     async def _last_of_unreadable(self, subject: str, after: int, deadline: float) -> int:
-        """Return the newest sequence after `after` if nothing readable came after it, else 0.
+        """Return the sequence number with which to retry a compare-and-set that failed because of corrupt messages.
 
-        Nobody follows on a message that nobody can read: without this one stray message would block the log for ever.
+        The result is the latest sequence number on `subject` if all messages after `after` are undecodable, and 0
+        otherwise. Subscribers skip undecodable messages, so a single one would otherwise block every later
+        compare-and-set.
         """
-        newest = 0
-        while (stored := await self._journal.next(subject, max(after, newest) + 1, deadline)) is not None:
+        latest = 0
+        while (stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)) is not None:
             try:
-                opened(stored)
+                decode_event(stored)
             except WireError:
-                newest = stored.seq
+                latest = stored.seq
             else:
                 return 0
-        return newest
+        return latest
 
     def post(
         self,
         job: str,
         event: Event,
         *,
-        id: str | None = None,  # noqa: A002 - the name CloudEvents gives it
+        id: str | None = None,  # noqa: A002 - the CloudEvents attribute name
         trace: str = "",
     ) -> None:
-        """Store an event once, later: posts keep their order and survive outages of the broker, not of this process."""
-        self._outbox.put(sealed(job, event, source=self.source, id=id, trace=trace))
+        """Queue an event for publishing in the background.
+
+        Queued events are stored once and in order. They survive broker outages, but not the exit of this process.
+        """
+        self._outbox.put(encode_event(job, event, source=self.source, id=id, trace=trace))
 
     async def flush(self, timeout: float) -> bool:
-        """Wait until everything posted is stored; False if it is not within `timeout` seconds."""
+        """Wait until all queued events are stored. Return False if that takes longer than `timeout` seconds."""
         return await self._outbox.flush(timeout)
 
-    async def beat(self, job: str, pulse: Pulse) -> None:
-        """Send a heartbeat; while the connection is away it is dropped, for an old heartbeat is worth nothing."""
+    async def send_heartbeat(self, job: str, heartbeat: Heartbeat) -> None:
+        """Send a heartbeat. While the client is disconnected, heartbeats are dropped because they would be stale."""
         if not self.connected:
             return
-        member = _member(pulse)
+        member = _member(heartbeat)
         try:
             await self._connection.publish(
-                heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")), msgpack_codec.encode(pulse)
+                heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")), msgpack_codec.encode(heartbeat)
             )
         except RequestError as error:
-            _log.debug("heartbeat not sent", reason=str(error))
+            _log.debug("failed to send heartbeat", reason=str(error))
 
-    # -------------------------------------------------------------------------------------------------- events in
+    # Receiving events
 
     async def follow(
         self,
@@ -221,11 +241,15 @@ class Bus:
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
     ) -> Follow:
-        """Hear events of one job, or of all (`*`), in order, each once, over reconnects and restarts of the broker.
+        """Subscribe to events, and return once all stored events have been delivered.
 
-        It returns when all that was stored from `from_seq` on is given to the callback; 0: only what is stored from now
-        on. The callback runs on the loop and must not block; if it raises, that is logged and the next event comes.
-        `areas` are those of `events.AREAS`, None: all but `results`, which are large.
+        Each event is delivered once and in order, across reconnects and broker restarts.
+
+        Args:
+            callback: Called on the event loop for each event, and must not block. Its exceptions are logged.
+            job: Name of the job, or `*` for all jobs.
+            areas: Event categories from `events.AREAS`. None selects all except `results`, whose events are large.
+            from_seq: Sequence number to start from. 0 delivers only new events.
         """
         filters = self._filters(job, areas)
 
@@ -234,12 +258,12 @@ class Bus:
             if received is not None:
                 try:
                     callback(received)
-                except Exception as error:  # noqa: BLE001 - the callback's own fault must not hide what follows
-                    _log.error("event not taken", subject=stored.subject, seq=stored.seq, exc_info=error)
+                except Exception as error:  # noqa: BLE001 - a failing callback must not block later events
+                    _log.error("event callback failed", subject=stored.subject, seq=stored.seq, exc_info=error)
 
         if from_seq == 0:
-            from_seq = (await self._journal.ensure(time.monotonic() + 10.0)).last + 1
-        follow = Follow(self._connection, self._journal, filters, sink)
+            from_seq = (await self._event_log.ensure(time.monotonic() + 10.0)).last + 1
+        follow = Follow(self._connection, self._event_log, filters, sink)
         self._follows.add(follow)
         try:
             await follow.start(from_seq)
@@ -251,7 +275,11 @@ class Bus:
     async def backlog(
         self, *, job: str = "*", areas: Sequence[str] | None = None, deadline: float = 10.0
     ) -> list[Received]:
-        """Return what is stored now, in order; ControlPlaneUnreachable if the broker is away for `deadline` seconds."""
+        """Return all stored events of the given job and categories, in order.
+
+        Raises:
+            ControlPlaneUnreachable: If the broker is unavailable for `deadline` seconds.
+        """
         found: list[Received] = []
         await self.read(found.append, job=job, areas=areas, deadline=deadline)
         return found
@@ -264,71 +292,82 @@ class Bus:
         areas: Sequence[str] | None = None,
         deadline: float = 10.0,
     ) -> None:
-        """Give `sink` what `backlog` returns, one by one: a log may be larger than memory."""
+        """Call `sink` with each event in the event log, in order, without loading the whole log into memory."""
 
         def take(stored: Stored) -> None:
             received = self._received(stored)
             if received is not None:
                 sink(received)
 
-        await self._journal.read(self._filters(job, areas), take, time.monotonic() + deadline)
+        await self._event_log.read(self._filters(job, areas), take, time.monotonic() + deadline)
 
     async def last(self, job: str, kind: type[Event], deadline: float = 10.0) -> Received | None:
-        """Return the newest event of a kind that a job has, None if there is none."""
+        """Return the job's latest event of the given type, or None if there is none."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{kind.__struct_config__.tag}"
-        stored = await self._journal.last(subject, time.monotonic() + deadline)
+        stored = await self._event_log.last(subject, time.monotonic() + deadline)
         found = [self._received(stored) if stored is not None else None]
-        if stored is not None and found[0] is None:  # a stray message hides nothing
-            await self._journal.read([subject], lambda s: found.append(self._received(s)), time.monotonic() + deadline)
+        if stored is not None and found[0] is None:  # Look for a valid event before the undecodable one.
+            await self._event_log.read(
+                [subject], lambda s: found.append(self._received(s)), time.monotonic() + deadline
+            )
         return next(filter(None, reversed(found)), None)
 
-    async def pulses(self, callback: Callable[[str, AnyPulse], None], *, job: str = "*", member: str = "*") -> None:
-        """Hear heartbeats: the callback gets the job and the pulse.
+    async def subscribe_heartbeats(
+        self, callback: Callable[[str, AnyHeartbeat], None], *, job: str = "*", member: str = "*"
+    ) -> None:
+        """Subscribe to the heartbeats of workers and nodes. The callback receives the job name and the heartbeat.
 
-        Whoever runs on each node must not hear everybody's: the number of messages would grow with the square of it.
+        A process that runs on every node must set `member` to a worker or node name, or traffic grows quadratically
+        with the number of nodes.
         """
 
         def on_message(message: Msg) -> None:
             try:
-                of_job, _area = job_and_area(message.subject)
-                pulse: AnyPulse = msgpack_codec.decode(message.data, AREAS["heartbeat"])
-                if message.subject != heartbeat_subject(of_job, _member(pulse)):  # permissions are about subjects
-                    raise WireError("a heartbeat in the name of another")
+                job_name, _area = job_and_area(message.subject)
+                heartbeat: AnyHeartbeat = msgpack_codec.decode(message.data, AREAS["heartbeat"])
+                if message.subject != heartbeat_subject(
+                    job_name, _member(heartbeat)
+                ):  # Permissions only cover the subject.
+                    raise WireError("the heartbeat's sender does not match its subject")
             except ReknitError as error:
                 self._count_unreadable(message.subject, error)
                 return
-            callback(of_job, pulse)
+            callback(job_name, heartbeat)
 
         await self._connection.subscribe(heartbeat_subject(_job(job), member), on_message)
 
     async def disconnects(self, callback: Callable[[int, str], None]) -> bool:
-        """Hear when a connection to the broker ends: the callback gets its client id and its name.
+        """Register a callback that receives the ID and name of each client that disconnects from the NATS broker.
 
-        Returns False if the endpoint has no system account, or it does not let us in: then this evidence is missing.
+        Returns:
+            False if disconnects cannot be reported, because the NATS system account is missing or inaccessible.
         """
-        return await self._news.disconnects(self.endpoint, self.source, callback)
+        return await self._advisories.disconnects(self.endpoint, self.source, callback)
 
     async def brokers(self, within: float) -> list[dict[str, Any]]:
-        """Ask the brokers how they are: name, mem, connections, slow_consumers, jetstream and more, as NATS has them.
+        """Return the NATS statistics (`name`, `mem`, `connections`, ...) of the brokers that reply in `within` seconds.
 
-        None answers if the endpoint has no system account; a ControlPlaneUnreachable if it cannot be reached.
+        The list is empty if the endpoint has no system account.
+
+        Raises:
+            ControlPlaneUnreachable: If the system account cannot be reached.
         """
-        return await self._news.statistics(self.endpoint, self.source, within)
+        return await self._advisories.statistics(self.endpoint, self.source, within)
 
     def _filters(self, job: str, areas: Sequence[str] | None) -> list[str]:
         if areas is not None and not areas:
-            raise UsageError("no area given", hint="None stands for all areas")
+            raise UsageError("the list of event areas is empty", hint="pass None to select all areas")
         for area in areas or ():
             if area not in AREAS or area == "heartbeat":
                 known = ", ".join(name for name in AREAS if name != "heartbeat")
-                raise UsageError(f"there is no area {area!r} of stored events", hint=f"areas: {known}")
+                raise UsageError(f"unknown event area {area!r}", hint=f"valid areas: {known}")
         return subjects(_job(job), areas)
 
     def _received(self, stored: Stored) -> Received | None:
         if stored.subject == FILLER:
             return None
         try:
-            return opened(stored)
+            return decode_event(stored)
         except ReknitError as error:
             self._count_unreadable(stored.subject, error, seq=stored.seq)
             return None
@@ -337,62 +376,66 @@ class Bus:
         self.unreadable[subject] += 1
         count = self.unreadable[subject]
         if count == 1 or count % 1000 == 0:
-            _log.warning("unreadable message skipped", subject=subject, count=count, reason=str(error), **where)
+            _log.warning("skipped an undecodable message", subject=subject, count=count, reason=str(error), **where)
 
-    # ---------------------------------------------------------------------------------------- questions, answers
+    # Request-reply
 
-    async def serve(self, service: str, verb: str, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Answer questions to a service; of several that serve the same, one gets each question.
+    async def serve(self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
+        """Handle requests to an endpoint of a service. Each request goes to only one instance of the service.
 
-        If `answer` raises, the asker gets the text.
+        If `handler` raises, the requester receives the error message.
         """
-        await self._answers.serve(service, verb, answer)
+        await self._request_server.serve(service, operation, handler)
 
-    async def request(self, service: str, verb: str, payload: bytes = b"", timeout: float = 2.0) -> bytes:
-        """Ask a service, again until `timeout` if it is not there yet.
+    async def request(self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0) -> bytes:
+        """Send a request to a service and return the reply, retrying until `timeout` if the service is not running.
 
         Raises:
-            ControlPlaneUnreachable: no answer in time, or the service failed to answer; the text says which.
+            ControlPlaneUnreachable: If no reply arrives in time, or if the service's handler fails.
         """
-        return await request(self._connection, service, verb, payload, timeout)
+        return await request(self._connection, service, operation, payload, timeout)
 
-    async def ask(self, service: str, verb: str, payload: bytes = b"", timeout: float = 2.0) -> bytes | None:
-        """Ask once; None if nobody listens there, which the broker knows at once."""
-        return await ask_once(self._connection, service, verb, payload, timeout)
+    async def ask(self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0) -> bytes | None:
+        """Send a request to a service without retrying, and return the reply, or None if the service is not running."""
+        return await request_once(self._connection, service, operation, payload, timeout)
 
-    # -------------------------------------------------------------------------------------------------- come back
+    # Reconnecting
 
-    def _came_back(self) -> None:
+    def _on_reconnect(self) -> None:
         if self._checking is None or self._checking.done():
-            self._checking = asyncio.create_task(self._check_journal())
+            self._checking = asyncio.create_task(self._check_event_log())
 
     def _read_again(self) -> None:
         for follow in self._follows:
             follow.read_again()
 
-    async def _check_journal(self) -> None:
+    async def _check_event_log(self) -> None:
         try:
-            state = await self._journal.ensure(time.monotonic() + 30.0)
+            state = await self._event_log.ensure(time.monotonic() + 30.0)
         except ReknitError as error:
-            _log.warning("the event stream is not there", reason=str(error))
+            _log.warning("the event log is unavailable after reconnecting", reason=str(error))
             return
-        self._note_state(state)
+        self._update_state(state)
 
-    def _note_state(self, state: State) -> None:
+    def _update_state(self, state: State) -> None:
         before, self._state = self._state, state
         if before is None or (before.created, before.mark) == (state.created, state.mark):
             return
-        # Somebody started the broker over an empty store, or an older one. What was is gone.
-        _log.error("the broker came back with another log: earlier events are lost", now=state.last)
+        # The broker was restarted with an empty store or from a backup.
+        _log.error("the broker's event log was replaced; earlier events are lost", now=state.last)
         for follow in self._follows:
             follow.restart()
         for call in self.on_loss:
             call()
 
 
-def _member(pulse: Pulse) -> str:
+def _member(heartbeat: Heartbeat) -> str:
     return (
-        pulse.worker if isinstance(pulse, WorkerHeartbeat) else pulse.node if isinstance(pulse, NodeHeartbeat) else ""
+        heartbeat.worker
+        if isinstance(heartbeat, WorkerHeartbeat)
+        else heartbeat.node
+        if isinstance(heartbeat, NodeHeartbeat)
+        else ""
     )
 
 

@@ -1,11 +1,15 @@
-"""The bus for code that is not asyncio: a thread with its own loop and its own connection.
+"""A synchronous wrapper that runs a `Bus` on a background thread with its own event loop.
 
-Used like this: `bus = BusThread(endpoint, "w1"); bus.start()`, then `post`, `publish`, `follow`, `beat`, `every`, and
-`call(lambda bus: bus.last(job, WorldChanged))` for whatever else the `Bus` can do; at the end
-`bus.close(flush_seconds=2.0)`.
-All methods may be called from any thread; those that wait may not be called from a callback, which runs on the thread.
+Example::
 
-Make it after a fork, never before: neither threads nor connections survive one.
+    bus = BusThread(endpoint, "w1")
+    bus.start()
+    bus.post(job, event)
+    latest = bus.call(lambda bus: bus.last(job, WorldChanged))  # Any other `Bus` method.
+    bus.close(flush_seconds=2.0)
+
+All methods are thread-safe, but blocking methods must not be called from callbacks, which run on the bus thread. Create
+the object after forking, because threads and connections do not survive a fork.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import Event, Pulse
+from reknit.events import Event, Heartbeat
 from reknit.runtime import log
 from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
@@ -26,16 +30,16 @@ from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 from .bus import Bus, Received
 from .follow import Follow
 
-_MARGIN = 5.0  # seconds that a call may take beyond what it was given: the loop is ours, it answers or has ended
+_MARGIN = 5.0  # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
 _log = log.get("bus")
 T = TypeVar("T")
 
 
 class BusThread:
-    """A bus with a thread of its own."""
+    """A synchronous, thread-safe client for the event log, backed by a `Bus` on a background thread."""
 
     def __init__(self, endpoint: Endpoint, source: str) -> None:
-        """Prepare; nothing is started yet."""
+        """Initialize the NATS client without connecting. Call `start` to connect to the broker."""
         self.source = source
         self._endpoint = endpoint
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -44,9 +48,9 @@ class BusThread:
         self._tasks = Tasks()
 
     def start(self, timeout: float = 10.0) -> None:
-        """Start the thread and connect."""
+        """Start the background thread and connect to the NATS broker within `timeout` seconds."""
         if self._thread is not None:
-            raise ReknitError("the bus thread was started already")
+            raise ReknitError("the bus thread has already been started")
         ready = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(ready,), name="bus", daemon=True)
         self._thread.start()
@@ -54,33 +58,36 @@ class BusThread:
         try:
             self._bus = self._wait(Bus.connect(self._endpoint, source=self.source, timeout=timeout), timeout)
         except BaseException:
-            self._end_thread()
+            self._stop_thread()
             raise
 
     @property
     def client_id(self) -> int:
-        """The broker's number for our connection; another one after each reconnect."""
+        """The ID that the broker assigned to this connection. It changes on every reconnect."""
         return self._bus.client_id if self._bus is not None else 0
 
     @property
     def connected(self) -> bool:
-        """True while the connection stands."""
+        """Whether the client is currently connected to the broker."""
         return self._bus is not None and self._bus.connected
 
-    # ---------------------------------------------------------------------------------------------- without waiting
+    # Non-blocking methods
 
     def post(self, job: str, event: Event, *, id: str | None = None, trace: str = "") -> None:  # noqa: A002
-        """Put an event into the outbox (see `Bus.post`); posts of one thread keep their order."""
-        self._soon(lambda bus: bus.post(job, event, id=id, trace=trace))
+        """Queue an event for publishing in the background. Events from the same thread keep their order."""
+        self._call_soon(lambda bus: bus.post(job, event, id=id, trace=trace))
 
-    def beat(self, job: str, pulse: Pulse) -> None:
-        """Send a heartbeat; dropped while the connection is away."""
-        self._soon(lambda bus: self._tasks.start(bus.beat(job, pulse)))
+    def send_heartbeat(self, job: str, heartbeat: Heartbeat) -> None:
+        """Send a heartbeat, or drop it if the client is disconnected."""
+        self._call_soon(lambda bus: self._tasks.start(bus.send_heartbeat(job, heartbeat)))
 
     def every(self, seconds: float, call: Callable[[], None]) -> Callable[[], None]:
-        """Call something again and again on the bus thread, first at once; returns what stops it.
+        """Call a function periodically on the NATS client's background thread, starting now.
 
-        It must not block. If it raises, that is logged and it is called again. Calls that were missed are left out.
+        The function must not block. Its exceptions are logged, and missed calls are skipped.
+
+        Returns:
+            A function that cancels the periodic calls.
         """
         stopped = threading.Event()
 
@@ -88,26 +95,26 @@ class BusThread:
             while not stopped.is_set():
                 try:
                     call()
-                except Exception as error:  # noqa: BLE001 - one failed heartbeat must not end all heartbeats
-                    _log.error("repeated call failed", exc_info=error)
+                except Exception as error:  # noqa: BLE001 - one failed heartbeat must not stop later ones
+                    _log.error("periodic callback failed", exc_info=error)
                 await asyncio.sleep(seconds)
 
-        self._soon(lambda _bus: self._tasks.start(repeat()))
+        self._call_soon(lambda _bus: self._tasks.start(repeat()))
         return stopped.set
 
-    # ------------------------------------------------------------------------------------------------- with waiting
+    # Blocking methods
 
     def publish(
         self,
         job: str,
         event: Event,
         *,
-        id: str | None = None,  # noqa: A002 - the name CloudEvents gives it
+        id: str | None = None,  # noqa: A002 - the CloudEvents attribute name
         expect_last: int | None = None,
         trace: str = "",
         deadline: float = 10.0,
     ) -> int:
-        """Store an event and return its sequence; see `Bus.publish` for arguments and errors."""
+        """Append an event to the event log and return its sequence number. See `Bus.publish` for details."""
         return self.call(
             lambda bus: bus.publish(job, event, id=id, expect_last=expect_last, trace=trace, deadline=deadline),
             timeout=deadline,
@@ -121,34 +128,42 @@ class BusThread:
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
     ) -> Follow:
-        """Hear events; returns when the backlog was given. The callback runs on the bus thread and must not block."""
+        """Subscribe to the event log, and return once all stored events have been passed to `callback`.
+
+        The callback also receives new events. It runs on the background thread and must not block.
+        """
         return self.call(lambda bus: bus.follow(callback, job=job, areas=areas, from_seq=from_seq))
 
     def call(self, make: Callable[[Bus], Coroutine[Any, Any, T]], timeout: float | None = None) -> T:
-        """Run the coroutine that `make` returns on the bus thread; return what it returns, or raise what it raises.
+        """Run the coroutine `make(bus)` on the NATS client's background thread, and return its result.
 
-        `timeout`: seconds it is meant to need, a little more is given; None: no limit.
+        Exceptions are propagated to the caller. The call waits for `timeout` seconds plus a small margin, or
+        indefinitely if `timeout` is None.
         """
         if self._bus is None:
-            raise ControlPlaneUnreachable("the bus thread is not started, or closed")
+            raise ControlPlaneUnreachable("the bus thread is not running")
         return self._wait(make(self._bus), timeout)
 
     def close(self, flush_seconds: float = 2.0) -> bool:
-        """End the thread; what was posted is stored first, for at most `flush_seconds`. True if all of it was."""
+        """Publish the queued events for up to `flush_seconds`, then disconnect and stop the background thread.
+
+        Returns:
+            True if the broker has stored all queued events.
+        """
         bus, self._bus = self._bus, None
         if bus is None:
-            self._end_thread()
+            self._stop_thread()
             return True
         stored = False
         try:
             stored = self._wait(bus.flush(flush_seconds), flush_seconds)
             self._wait(bus.close(), 5.0)
         except ControlPlaneUnreachable as error:
-            _log.warning("bus thread closed by force", reason=str(error))
-        self._end_thread()
+            _log.warning("failed to close the broker connection gracefully", reason=str(error))
+        self._stop_thread()
         return stored
 
-    # -------------------------------------------------------------------------------------------------------- parts
+    # Internals
 
     def _run(self, ready: threading.Event) -> None:
         loop = asyncio.new_event_loop()
@@ -168,29 +183,31 @@ class BusThread:
         loop = self._loop
         if loop is None or threading.current_thread() is self._thread:
             coroutine.close()
-            raise ReknitError("the bus thread cannot wait for itself: use a call that does not wait")
+            raise ReknitError(
+                "blocking BusThread methods cannot be called from the bus thread; use a non-blocking method"
+            )
         try:
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
-        except RuntimeError:  # the loop is closed
+        except RuntimeError:  # The event loop is closed.
             coroutine.close()
-            raise ControlPlaneUnreachable("the bus thread has ended") from None
+            raise ControlPlaneUnreachable("the bus thread has stopped") from None
         try:
             return future.result(None if timeout is None else timeout + _MARGIN)
         except concurrent.futures.CancelledError:
-            raise ControlPlaneUnreachable("the bus thread has ended") from None
+            raise ControlPlaneUnreachable("the bus thread has stopped") from None
         except concurrent.futures.TimeoutError:
             future.cancel()
-            raise ControlPlaneUnreachable(f"the bus thread did not answer within {timeout} s") from None
+            raise ControlPlaneUnreachable(f"the bus thread did not respond within {timeout} s") from None
 
-    def _soon(self, call: Callable[[Bus], object]) -> None:
+    def _call_soon(self, call: Callable[[Bus], object]) -> None:
         loop, bus = self._loop, self._bus
         if loop is None or bus is None:
-            _log.debug("called before the start or after the end of the bus thread")
+            _log.debug("ignored a call because the bus thread is not running")
             return
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
+        with contextlib.suppress(RuntimeError):  # The event loop is closed because the process is exiting.
             loop.call_soon_threadsafe(call, bus)
 
-    def _end_thread(self) -> None:
+    def _stop_thread(self) -> None:
         loop, thread = self._loop, self._thread
         if loop is not None and thread is not None and thread.is_alive():
             with contextlib.suppress(RuntimeError):

@@ -34,7 +34,7 @@ from reknit.runtime.background_tasks import Tasks
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 
 from ._compat import server_info
-from .key_login import HINT, KeyLogin, refusal
+from .key_login import KeyLogin, Refusal, refusal
 
 RECONNECT_WAIT = 0.1  # Approximate seconds between two connection attempts.
 PENDING_MESSAGES = 64 * 1024
@@ -42,14 +42,20 @@ PENDING_BYTES = 64 * 1024 * 1024  # A bounded subscription drops messages beyond
 CONNECT_TIMEOUT = 2
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
-_SILENT_LIMIT = 15.0  # seconds without any attempt to reconnect: the library's task has died
+_RECONNECT_STALL_TIMEOUT = (
+    15.0  # Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
+)
 _DENIED = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
 _log = log.get("bus")
 
 
 class RequestError(ControlPlaneUnreachable):
-    """A request failed: the connection broke (`lost`), it timed out (`late`), or it had no responder (`nobody`)."""
+    """Raised when a NATS request receives no reply.
+
+    The `why` attribute gives the cause: `"lost"` for a disconnect, `"late"` for a timeout, or `"nobody"` if no
+    responder is subscribed.
+    """
 
     def __init__(self, message: str, why: Literal["lost", "late", "nobody"]) -> None:
         super().__init__(message)
@@ -57,22 +63,22 @@ class RequestError(ControlPlaneUnreachable):
 
 
 class Forbidden(Unauthorized):
-    """The broker lets us in, but forbids this one subject."""
+    """Raised when the NATS broker accepts the credentials but denies access to a particular subject."""
 
 
 class Connection:
-    """One connection. Not thread-safe: everything on the loop that opened it."""
+    """A NATS connection that reconnects automatically. Use it only on the event loop that opened it."""
 
     def __init__(self, url: str, user: str, password: str, name: str, login: KeyLogin | None = None) -> None:
         self.url = shown(url)
         self.name = name
-        self.dropped: Counter[str] = Counter()  # messages that a listener was too slow for, by its subject
-        self.on_lost: list[Callable[[], None]] = []  # called whenever the connection breaks
-        self.on_back: list[Callable[[], None]] = []  # called whenever it is back and all listeners are listening again
+        self.dropped: Counter[str] = Counter()  # Messages dropped by slow subscribers, by subject.
+        self.on_lost: list[Callable[[], None]] = []  # Called when the connection is lost.
+        self.on_reconnect: list[Callable[[], None]] = []  # Called after reconnecting and resubscribing.
         self._urls = [part.strip() for part in url.split(",")]
         self._user = user
         self._password = password
-        self.login = login  # in place of user and password
+        self.login = login  # Replaces the user and password on a secured broker.
         self._new_client = login.client if login else Client
         self._client = self._new_client()
         self._inbox = Inbox(self.new_inbox())
@@ -82,17 +88,17 @@ class Connection:
         self._closing = False
         self._last_error = ""
         self._last_attempt = 0.0
-        self._refused: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._refused: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks()
         self._watching: asyncio.Task[None] | None = None
 
-    # ------------------------------------------------------------------------------------------------- life
+    # Connecting and closing
 
     @classmethod
     async def open(
         cls, url: str, user: str, password: str, *, name: str, timeout: float, login: KeyLogin | None = None
     ) -> Connection:
-        """Connect within `timeout` seconds; where the broker refuses the credentials that is said at once."""
+        """Connect to the broker within `timeout` seconds. Rejected credentials raise `Unauthorized` immediately."""
         connection = cls(url, user, password, name, login)
         inbox = connection._inbox
         connection._listeners.add(Listener(inbox.subject, inbox.take, connection._listeners.discard, bounded=False))
@@ -107,19 +113,15 @@ class Connection:
         client = self._client
         deadline = time.monotonic() + timeout
         self._refused = asyncio.get_running_loop().create_future()
-        connecting = asyncio.create_task(self._dial(client))
+        connecting = asyncio.create_task(self._connect_client(client))
         either: set[asyncio.Future[Any]] = {connecting, self._refused}
         try:
             await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             if self._refused.done():
-                raise Unauthorized(
-                    f"the broker at {self.url} refused the credentials: {self._refused.result()}",
-                    hint=HINT
-                    if "key" in self._refused.result()
-                    else "check user and password, or the endpoint file of the job",
-                )
+                reason, hint = self._refused.result()
+                raise Unauthorized(f"the broker at {self.url} rejected the credentials: {reason}", hint=hint)
             if not connecting.done():
-                raise self._unreachable(f"no answer within {timeout:g} s")
+                raise self._unreachable(f"no response within {timeout:g} s")
             connecting.result()
         except (OSError, nats.errors.Error, ValueError) as error:
             raise self._unreachable(str(error)) from error
@@ -129,13 +131,13 @@ class Connection:
         try:
             for listener in list(self._listeners):
                 await listener.begin(client)
-            await self._prove(deadline)
+            await self._confirm_connected(deadline)
         except RequestError as error:
             raise self._unreachable(str(error)) from error
-        self._up.set()  # not before all listen: who waits for it may rely on hearing
+        self._up.set()  # Set last, because waiters rely on all subscriptions being active.
 
-    async def _prove(self, deadline: float) -> None:
-        """Return when the broker has answered once: the library calls a handshake that was cut off a connection."""
+    async def _confirm_connected(self, deadline: float) -> None:
+        """Wait for one round trip, because nats-py reports an interrupted handshake as a successful connection."""
         while True:
             try:
                 await self.round_trip(max(deadline - time.monotonic(), 0.1))
@@ -143,12 +145,12 @@ class Connection:
             except RequestError as error:
                 if error.why != "lost" or time.monotonic() + RECONNECT_WAIT > deadline:
                     raise
-                await asyncio.sleep(RECONNECT_WAIT)  # it broke at once: the library connects anew meanwhile
+                await asyncio.sleep(RECONNECT_WAIT)  # nats-py reconnects in the meantime.
 
-    async def _dial(self, client: Client) -> None:
-        def of_this(callback: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+    async def _connect_client(self, client: Client) -> None:
+        def if_current(callback: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
             async def call(*args: Any) -> None:
-                if client is self._client:  # else it was given up already
+                if client is self._client:  # Ignore callbacks from a client that has been replaced.
                     await callback(*args)
 
             return call
@@ -158,57 +160,57 @@ class Connection:
             name=self.name,
             user=self._user or None,
             password=self._password or None,
-            error_cb=of_this(self._on_error),
-            disconnected_cb=of_this(self._on_disconnected),
-            reconnected_cb=of_this(self._on_reconnected),
-            closed_cb=of_this(self._on_closed),
+            error_cb=if_current(self._on_error),
+            disconnected_cb=if_current(self._on_disconnected),
+            reconnected_cb=if_current(self._on_reconnected),
+            closed_cb=if_current(self._on_closed),
             connect_timeout=CONNECT_TIMEOUT,
             reconnect_time_wait=RECONNECT_WAIT,  # type: ignore[arg-type] # seconds; a fraction works
             max_reconnect_attempts=-1,
             ping_interval=PING_INTERVAL,
             max_outstanding_pings=PINGS_OUTSTANDING,
             reconnect_to_server_handler=choose,
-            # Unbounded here: what is sent while the connection is away is bounded by those who send.
+            # Effectively unlimited, because the publishers limit what they send while disconnected.
             pending_size=1 << 30,
             **(self.login.options() if self.login else {}),
         )
 
     async def close(self) -> None:
-        """End the connection; questions in flight fail."""
+        """Close the connection and fail all pending requests."""
         self._closing = True
         self._up.clear()
         self._tasks.cancel()
-        self._fail_questions("the connection was closed")
-        await _end(self._client)
+        self._fail_requests("the connection was closed")
+        await _close_client(self._client)
 
     @property
     def connected(self) -> bool:
-        """True while the connection stands."""
+        """Whether the client is currently connected to the broker."""
         return self._up.is_set() and self._client.is_connected
 
     @property
     def client_id(self) -> int:
-        """The broker's number for this connection; another one after each reconnect."""
+        """The ID that the broker assigned to this connection. It changes on every reconnect."""
         return connection_id(self.server_id, self._client.client_id or 0)
 
     @property
     def server_id(self) -> str:
-        """Of the broker we are connected to; another one each time that it starts."""
+        """The ID of the connected broker, which changes whenever the broker restarts."""
         return str(self._server.get("server_id", ""))
 
     @property
     def clustered(self) -> bool:
-        """True if the broker we are connected to is one of a cluster."""
+        """Whether the connected broker is part of a cluster."""
         return bool(self._server.get("cluster"))
 
     @property
     def version(self) -> tuple[int, ...]:
-        """Of the broker, as far as it says it in numbers."""
+        """The connected broker's version as a tuple of up to three integers."""
         return tuple(int(part) for part in re.findall(r"\d+", str(self._server.get("version", "")))[:3])
 
     @property
     def stores(self) -> bool:
-        """True if the broker we are connected to has JetStream; else another one of its cluster may."""
+        """Whether the connected broker has JetStream enabled. Other brokers in its cluster may differ."""
         return bool(self._server.get("jetstream"))
 
     @property
@@ -216,58 +218,61 @@ class Connection:
         return server_info(self._client)
 
     async def wait_connected(self, deadline: float) -> None:
-        """Return once the connection stands; an error if it does not by then, or the broker refuses our credentials."""
+        """Wait until the client is connected. Raise if the monotonic `deadline` passes or the login is rejected."""
         while not self.connected:
             if self._closing:
                 raise self._unreachable("the connection was closed")
             if self._refused.done():
-                raise Unauthorized(f"the broker at {self.url} refuses the credentials: {self._refused.result()}")
+                reason = self._refused.result().reason
+                raise Unauthorized(f"the broker at {self.url} rejected the credentials: {reason}")
             left = deadline - time.monotonic()
             if left <= 0:
                 raise self._unreachable("the connection is down")
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._up.wait(), min(left, 0.25))
             if self._up.is_set() and not self._client.is_connected:
-                await asyncio.sleep(0.005)  # the library already knows, its callback comes in a moment
+                await asyncio.sleep(0.005)  # nats-py has seen the disconnect, and its callback is about to run.
 
-    # ---------------------------------------------------------------------------------------------- messages
+    # Messaging
 
     def new_inbox(self) -> str:
-        """Return a subject that nobody else uses."""
+        """Return a new, unique NATS subject on which to receive replies."""
         return f"{self.login.inbox if self.login else '_INBOX'}.{secrets.token_hex(11)}"
 
     async def request(
         self, subject: str, payload: bytes = b"", *, headers: dict[str, str] | None = None, timeout: float = 2.0
     ) -> Msg:
-        """Send a request and return the first reply.
+        """Send a NATS request and return the first reply.
 
         Raises:
             RequestError: If no reply arrives.
-            Forbidden: If the broker denies the subject.
+            Forbidden: If the broker denies permission to publish to the subject.
         """
         try:
-            with self._inbox.question(subject) as (reply, future):
+            with self._inbox.pending_request(subject) as (reply, future):
                 if not self.connected:
                     raise RequestError(f"the connection to {self.url} is down", "lost")
                 await self.publish(subject, payload, reply=reply, headers=headers)
                 async with asyncio.timeout(timeout):
-                    answer = await future
+                    response = await future
         except TimeoutError:
-            raise RequestError(f"no answer on {subject} within {timeout:g} s", "late") from None
-        if answer.headers and answer.headers.get("Status") == "503":
-            raise RequestError(f"nobody answers on {subject}", "nobody")
-        return answer
+            raise RequestError(f"no reply on {subject} within {timeout:g} s", "late") from None
+        if response.headers and response.headers.get("Status") == "503":
+            raise RequestError(f"no responders on {subject}", "nobody")
+        return response
 
     async def publish(
         self, subject: str, payload: bytes = b"", *, reply: str = "", headers: dict[str, str] | None = None
     ) -> None:
         """Publish a message without waiting for an acknowledgment."""
         try:
-            # A copy: the library may write into the headers.
+            # Copy the headers, because nats-py may modify them.
             await self._client.publish(subject, payload, reply=reply, headers=dict(headers) if headers else None)
         except nats.errors.MaxPayloadError as error:
             limit = self._client.max_payload
-            raise ReknitError(f"a message of {len(payload)} bytes on {subject} is larger than {limit}") from error
+            raise ReknitError(
+                f"a message of {len(payload)} bytes on {subject} exceeds the broker's limit of {limit} bytes"
+            ) from error
         except nats.errors.Error as error:
             raise RequestError(f"the connection to {self.url} is down: {error}", "lost") from error
 
@@ -280,31 +285,31 @@ class Connection:
         try:
             await listener.begin(self._client)
             if self.connected:
-                await self.round_trip(2.0)  # afterwards the broker knows of us, or has complained
+                await self.round_trip(2.0)  # Afterward, the broker has accepted or denied the subscription.
         except (RequestError, nats.errors.Error):
-            pass  # broken meanwhile: the library or `_revive` subscribes again
+            pass  # The connection broke. nats-py or `_recreate_client` will resubscribe.
         except asyncio.CancelledError:
             await listener.stop()
             raise
         if self._denied.pop(f"subscription {subject.lower()}", None):
             await listener.stop()
-            raise Forbidden(f"the broker at {self.url} forbids listening to {subject}")
+            raise Forbidden(f"the broker at {self.url} denied permission to subscribe to {subject}")
         return listener
 
     async def round_trip(self, timeout: float) -> None:
-        """Return when the broker has handled all that was sent before."""
+        """Wait until the broker has processed all messages sent so far."""
         try:
-            with self._inbox.question("") as (reply, future):
+            with self._inbox.pending_request("") as (reply, future):
                 await self.publish(reply)
                 async with asyncio.timeout(timeout):
                     await future
         except TimeoutError:
-            raise RequestError(f"no answer from {self.url} within {timeout:g} s", "late") from None
+            raise RequestError(f"no reply from {self.url} within {timeout:g} s", "late") from None
 
-    def _fail_questions(self, why: str) -> None:
+    def _fail_requests(self, why: str) -> None:
         self._inbox.fail(lambda: RequestError(f"{self.url}: {why}", "lost"))
 
-    # --------------------------------------------------------------------------------- the library's callbacks
+    # nats-py callbacks
 
     async def _on_error(self, error: Exception) -> None:
         self._last_attempt = time.monotonic()
@@ -321,11 +326,11 @@ class Connection:
             self._last_error = f"{type(error).__name__}: {error}" if text else type(error).__name__
 
     def _deny(self, what: str, subject: str, text: str) -> None:
-        _log.error("the broker forbids it", what=what, subject=subject)
+        _log.error("the broker denied permission", what=what, subject=subject)
         if what == "subscription":
             self._denied[f"subscription {subject}"] = text
         else:
-            error = f"the broker at {self.url} forbids publishing to {subject}"
+            error = f"the broker at {self.url} denied permission to publish to {subject}"
             self._inbox.fail(lambda: Forbidden(error), about=subject)
 
     def _count_drop(self, subscription: Subscription) -> None:
@@ -333,7 +338,7 @@ class Connection:
         for listener in self._listeners:
             if listener.is_served_by(subscription):
                 if self.dropped[subscription.subject] == 1:
-                    _log.warning("too slow: messages dropped", subject=listener.subject)
+                    _log.warning("dropped messages because the subscriber is too slow", subject=listener.subject)
                 if listener.on_drop:
                     listener.on_drop()
 
@@ -341,7 +346,7 @@ class Connection:
         self._last_attempt = time.monotonic()
         was_up = self._up.is_set()
         self._up.clear()
-        self._fail_questions("the connection broke")
+        self._fail_requests("the connection was lost")
         if was_up and not self._closing:
             if self._watching is None or self._watching.done():
                 self._watching = self._tasks.start(self._watch())
@@ -353,26 +358,26 @@ class Connection:
             return
         self._refused = asyncio.get_running_loop().create_future()
         self._up.set()
-        for call in self.on_back:
+        for call in self.on_reconnect:
             call()
 
     async def _on_closed(self) -> None:
         if not self._closing:
-            self._tasks.start(self._revive("the client library closed the connection"))
+            self._tasks.start(self._recreate_client("the client library closed the connection"))
 
     async def _watch(self) -> None:
-        """While the connection is away: see that somebody works at it."""
+        """Monitor a broken connection, and replace the nats-py client if it stops trying to reconnect."""
         while not self._up.is_set() and not self._closing:
             await asyncio.sleep(1.0)
-            if not self._up.is_set() and time.monotonic() - self._last_attempt > _SILENT_LIMIT:
-                await self._revive("the client library stopped reconnecting")
+            if not self._up.is_set() and time.monotonic() - self._last_attempt > _RECONNECT_STALL_TIMEOUT:
+                await self._recreate_client("the client library stopped reconnecting")
                 return
 
-    async def _revive(self, why: str) -> None:
-        _log.warning("connecting anew", url=self.url, reason=why, error=self._last_error)
+    async def _recreate_client(self, why: str) -> None:
+        _log.warning("reconnecting with a new NATS client", url=self.url, reason=why, error=self._last_error)
         self._last_attempt = time.monotonic()
         old, self._client = self._client, self._new_client()
-        await _end(old)
+        await _close_client(old)
         pause = RECONNECT_WAIT
         while not self._closing:
             try:
@@ -381,33 +386,35 @@ class Connection:
                 self._up.clear()
                 self._last_error = str(error)
                 old, self._client = self._client, self._new_client()
-                await _end(old)
+                await _close_client(old)
                 await asyncio.sleep(pause * random.uniform(0.5, 1.5))
                 pause = min(2 * pause, 5.0)
                 continue
-            for call in self.on_back:
+            for call in self.on_reconnect:
                 call()
             return
 
     def _unreachable(self, what: str) -> ControlPlaneUnreachable:
         last = f" ({self._last_error})" if self._last_error and self._last_error not in what else ""
         return ControlPlaneUnreachable(
-            f"the broker at {self.url} cannot be reached: {what}{last}", hint="is it running, and is the address right?"
+            f"the broker at {self.url} cannot be reached: {what}{last}",
+            hint="check that the broker is running and that the address is correct",
         )
 
 
-async def _end(client: Client) -> None:
+async def _close_client(client: Client) -> None:
     try:
         await asyncio.wait_for(client.close(), 2.0)
-    except Exception as error:  # noqa: BLE001 - closing a client that never connected trips over its own assertions
-        _log.debug("closing a connection", exc_info=error)
+    except Exception as error:  # noqa: BLE001 - nats-py fails an assertion if the client never connected
+        _log.debug("failed to close the NATS client", exc_info=error)
 
 
 class Listener:
-    """Calls back for every message on one subject, one after another. Made by `Connection.subscribe`.
+    """A subscription that survives reconnects, created by `Connection.subscribe`.
 
-    If the callback raises, that is logged and the next message comes. Of all listeners with the same `queue` one gets
-    each message. A `bounded` one drops what comes when too much waits already.
+    The callback runs for each message in order, and its exceptions are logged. Subscriptions with the same `queue` form
+    a queue group, in which only one of them receives each message. A `bounded` subscription drops messages when too
+    many are pending.
     """
 
     def __init__(
@@ -428,54 +435,57 @@ class Listener:
         self._subscription: Subscription | None = None
 
     async def begin(self, client: Client) -> None:
-        """Subscribe with a client; called by the connection, once for each client that it makes."""
+        """Activate this subscription on a nats-py client. This is repeated whenever the client is replaced."""
         self._subscription = await client.subscribe(
             self.subject,
             queue=self._queue,
-            cb=self._heard,
+            cb=self._on_message,
             pending_msgs_limit=PENDING_MESSAGES if self._bounded else 0,
             pending_bytes_limit=PENDING_BYTES if self._bounded else 0,
         )
 
     def is_served_by(self, subscription: Subscription) -> bool:
-        """True if this subscription of the client library is ours."""
+        """Return whether this listener receives its messages through the given nats-py subscription."""
         return self._subscription is subscription
 
     @property
     def pending(self) -> int:
-        """Messages that have come and wait to be called back for."""
+        """Number of received messages that have not been passed to the callback yet."""
         return self._subscription.pending_msgs if self._subscription is not None else 0
 
     async def stop(self) -> None:
-        """Stop listening; nothing is called back afterwards."""
+        """Cancel the NATS subscription. Its callback receives no further messages."""
         self._forget(self)
         subscription, self._subscription = self._subscription, None
         if subscription is not None:
-            with contextlib.suppress(nats.errors.Error):  # it ended with its connection
+            with contextlib.suppress(nats.errors.Error):  # The connection is already closed.
                 await subscription.unsubscribe()
 
-    async def _heard(self, message: Msg) -> None:
+    async def _on_message(self, message: Msg) -> None:
         if self._subscription is None:
             return
         try:
             self._callback(message)
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - its own fault must not make it deaf
-            # A callback that is no coroutine cannot be cancelled: the error is its own, and would end the subscription.
-            _log.error("listener failed", subject=message.subject, exc_info=error)
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - must not end the subscription
+            # A synchronous callback cannot be cancelled, so a CancelledError here was raised by the callback itself.
+            _log.error("subscription callback failed", subject=message.subject, exc_info=error)
 
 
 class Inbox:
-    """Ties answers to questions."""
+    """Matches NATS replies to pending requests."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
-        self.subject = f"{self._prefix}.*"  # of all answers; whoever owns this hands each message there to `take`
+        self.subject = f"{self._prefix}.*"  # The owner subscribes to this subject and calls `take`.
         self._open: dict[str, tuple[str, asyncio.Future[Msg]]] = {}
 
     @contextlib.contextmanager
-    def question(self, about: str) -> Iterator[tuple[str, asyncio.Future[Msg]]]:
-        """Open a question about a subject: gives where its answer must go, and the future of it."""
-        token = secrets.token_hex(8)  # who was asked once cannot answer what others are asked
+    def pending_request(self, about: str) -> Iterator[tuple[str, asyncio.Future[Msg]]]:
+        """Register a pending NATS request, and yield its reply subject and a future for the reply.
+
+        `about` is the subject to which the request is sent.
+        """
+        token = secrets.token_hex(8)  # Random, so that a responder cannot forge replies to other requests.
         future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
         self._open[token] = (about.lower(), future)
         try:
@@ -483,23 +493,26 @@ class Inbox:
         finally:
             del self._open[token]
             if future.done() and not future.cancelled():
-                future.exception()  # seen, even when the question was given up meanwhile
+                future.exception()  # Mark the exception as retrieved, in case the request was cancelled.
 
     def take(self, message: Msg) -> None:
-        """Give an answer to its question, if that is still open."""
-        question = self._open.get(message.subject.rpartition(".")[2])
-        if question is not None and not question[1].done():
-            question[1].set_result(message)
+        """Deliver a NATS reply to the request that is waiting for it. Late replies are ignored."""
+        pending = self._open.get(message.subject.rpartition(".")[2])
+        if pending is not None and not pending[1].done():
+            pending[1].set_result(message)
 
     def fail(self, make: Callable[[], Exception], about: str | None = None) -> None:
-        """Fail all open questions, or those about one subject (in lower case)."""
+        """Fail pending NATS requests with the exception that `make` returns.
+
+        If `about` is given, only the requests to that subject (in lowercase) fail.
+        """
         for subject, future in self._open.values():
             if not future.done() and about in (None, subject):
                 future.set_exception(make())
 
 
 def shown(url: str) -> str:
-    """Return a URL (or a comma-separated list of them) without user and password."""
+    """Return a URL, or a comma-separated list of URLs, with the user and password removed."""
     parts = []
     for part in url.split(","):
         found = urlsplit(part.strip())
@@ -510,12 +523,16 @@ def shown(url: str) -> str:
 
 
 def connection_id(server: str, number: int) -> int:
-    """A connection's number that is unique among the servers of a cluster, each of which counts from 1."""
+    """Combine a server ID and that server's connection number into an ID that is unique in the cluster."""
     return zlib.crc32(server.encode()) << 31 | number & 0x7FFFFFFF if number else 0
 
 
 def choose(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
-    """Least tried first, after a pause with jitter: a thousand clients must not come back in the same millisecond."""
+    """Return the NATS server to reconnect to, and the delay in seconds before the attempt.
+
+    The server with the fewest failed attempts is selected. The delay is randomized, so that clients do not all
+    reconnect at once.
+    """
     server = min(servers, key=lambda s: s.reconnects)
     wait = RECONNECT_WAIT * min(1.0 + server.reconnects / 20, 5.0)
     return server, random.uniform(0.2, 1.0) * wait

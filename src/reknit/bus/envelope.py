@@ -1,4 +1,4 @@
-"""How an event stands in a stored message: its subject, its headers after CloudEvents, its body; and back."""
+"""Converts between events and NATS messages with CloudEvents headers."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from .outbox import OutboxMessage
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """One stored event."""
+    """An event from the event log, together with its metadata."""
 
-    event: Event  # what was said
-    job: str  # of which job
-    seq: int  # place in the log; one order for all jobs
-    id: str  # the event's id, unique among events of its kind in its job
-    source: str  # who said it
-    time: float  # when, seconds since the epoch by the speaker's clock: for people, never for decisions
-    trace: str  # traceparent of what it belongs to, or ""
-    # when the broker stored it, seconds since the epoch by its clock: the same for all who read the log.
+    event: Event
+    job: str  # Name of the job that the event belongs to.
+    seq: int  # Sequence number in the event log, which orders the events of all jobs.
+    id: str  # Event ID, unique among the job's events of this type.
+    source: str  # Name of the publisher.
+    time: float  # Unix time of publication on the publisher's clock. For display only.
+    trace: str  # The W3C `traceparent` of the event, or empty.
+    # Unix time at which the broker stored the event, on the broker's clock. All readers see the same value.
     stored: float = 0.0
 
 
-def sealed(job: str, event: Event, *, source: str, id: str | None, trace: str) -> OutboxMessage:  # noqa: A002
-    """Return an event as it is sent."""
+def encode_event(job: str, event: Event, *, source: str, id: str | None, trace: str) -> OutboxMessage:  # noqa: A002
+    """Encode an event as a NATS message."""
     subject = subject_of(valid_name(job, "job"), event)
     name = id or uuid.uuid4().hex
     headers = {
-        # The broker compares ids over the whole stream: without the subject two jobs, or two kinds of events, with
-        # one id would swallow each other's.
+        # The broker deduplicates across the whole stream. Including the subject keeps equal IDs in different jobs or
+        # event types from colliding.
         MSG_ID: f"{subject}/{name}",
         "ce-id": name,
         "ce-source": source,
@@ -55,12 +55,17 @@ def sealed(job: str, event: Event, *, source: str, id: str | None, trace: str) -
     return OutboxMessage(subject, body, headers)
 
 
-def opened(stored: Stored) -> Received:
-    """Return the event of a stored message; a WireError or UsageError if there is none in it that belongs there."""
+def decode_event(stored: Stored) -> Received:
+    """Decode the event in a stored message.
+
+    Raises:
+        WireError: If the message cannot be decoded.
+        UsageError: If the event does not match the message's subject.
+    """
     job, area = job_and_area(stored.subject)
     event: Event = msgpack_codec.decode(msgpack_codec.inflate(stored.data), AREAS.get(area, Event))
     if stored.subject != subject_of(job, event):
-        raise UsageError(f"a {kind_of(event)} does not belong there")
+        raise UsageError(f"a {kind_of(event)} event does not match the subject of its message")
     head = stored.headers
     return Received(
         event=event,

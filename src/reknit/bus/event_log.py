@@ -1,10 +1,11 @@
-"""The JetStream stream that stores every event: made if missing, appended to, read back.
+"""Creates, appends to and reads the event log, which is the JetStream stream that stores all events.
 
-Used like this: `journal = EventLog(connection)`, `await journal.ensure()`, then `append`, `replay`, `last`.
+This module works around three behaviors that were observed in nats-server 2.15:
 
-What was measured of nats-server 2.15 and shapes this file: a compare-and-set append that is sent again after its
-acknowledgement was lost is refused as stale *before* its message id is recognised; ids are remembered for two minutes
-only; appends are answered with "nobody" while the stream is still being opened.
+* If a compare-and-set publish is resent after its acknowledgment was lost, the broker rejects it as stale before it
+  checks for a duplicate message ID.
+* Message IDs are deduplicated for only two minutes.
+* Publishes fail with "no responders" while the stream is still being opened.
 """
 
 from __future__ import annotations
@@ -33,41 +34,46 @@ from .jetstream import (
     Stored,
     call,
     header_lines,
+    parse_reply,
     seconds_of,
     stream_info,
-    unmet,
-    unpacked,
+    unsupported_broker_error,
 )
-from .lost_log import MARK, Lost, ask_to_lift, first_after, lift
-from .replay import Reads, confined, replay
+from .lost_log import MARK, Lost, first_after, lift, request_lift
+from .replay import Reads, is_restricted, replay
 
 MSG_ID = "Nats-Msg-Id"
-REPLICAS = 3  # copies of each event where the brokers are a cluster of so many or more: one may die, nothing is lost
-DUPLICATE_WINDOW = 120.0  # seconds for which the broker recognises a message id; later this file looks it up itself
+REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of one broker.
+DUPLICATE_WINDOW = 120.0  # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 _REPLICAS, _AUTO = "reknit-replicas", "auto"
-"""Key of a stream's metadata that holds the number of replicas somebody asked for, or that nobody did."""
+"""Stream metadata key for the requested replica count, and its value if no count was requested."""
 _DESCRIPTION = "every event of every job, in order"
-_ANSWER = 5.0
+_REPLY_TIMEOUT = 5.0
 _FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
-_COUNTED = 1.0  # seconds after which the broker that leads a cluster since just now knows all that was stored
+_LEADER_SETTLE_TIME = (
+    1.0  # Seconds that a newly elected stream leader may need to report its true last sequence number.
+)
 
-_log = log.get("journal")
+_log = log.get("event_log")
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The journal as a whole."""
+    """A snapshot of the event log's metadata."""
 
-    created: str  # when it was made; another value means another journal
-    last: int  # its newest sequence
-    ahead: float = 0.0  # what the broker's clock shows (seconds since the epoch) less our monotonic clock
-    first: int = 0  # the sequence of its first event, or of the one that will be
-    mark: str = ""  # another value means that events are missing which it had
+    created: str  # Creation time of the stream. It changes if the stream is recreated.
+    last: int  # The latest sequence number.
+    ahead: float = 0.0  # The broker's Unix time minus the local monotonic clock, in seconds.
+    first: int = 0  # Sequence number of the first event, even if that event has not been published yet.
+    mark: str = ""  # A marker that changes whenever the stream is found to have lost events.
 
 
 class EventLog:
-    """The stream, through one connection; with 0 `replicas` each event is on `REPLICAS` brokers where it can be."""
+    """A client for the event log, which is the JetStream stream that stores the events of all jobs.
+
+    With `replicas=0`, the stream gets three replicas if the NATS cluster is large enough.
+    """
 
     def __init__(
         self, connection: Connection, *, duplicate_window: float = DUPLICATE_WINDOW, replicas: int = 0
@@ -75,39 +81,41 @@ class EventLog:
         self._connection = connection
         self._wanted = replicas
         self._window = duplicate_window
-        self.first = 0  # sequence of its first event; what is below was lost
+        self.first = 0  # Sequence number of the first event. Any earlier events were lost.
         self.reads = Reads()
-        self._newest = 0  # highest sequence known to exist: what is stored from now on is above it
-        self._doubtful = False  # the broker may have come back with another store
+        self._latest = 0  # Highest sequence number seen. New events must get a higher one.
+        self._needs_check = False  # Set after a disconnect, because the broker may have lost its store.
         self._served = False
-        self._lifting = asyncio.Lock()
+        self._advance_lock = asyncio.Lock()
         self._created = ""
-        self._began = time.monotonic()
-        connection.on_lost.append(self._doubt)
+        self._started = time.monotonic()
+        connection.on_lost.append(self._mark_for_check)
 
     def note(self, seq: int) -> None:
-        """An event of this sequence was heard: there will never be another one of it."""
-        self._newest = max(self._newest, seq)
+        """Record an event log sequence number as used, so that it is not assigned again if the broker loses events."""
+        self._latest = max(self._latest, seq)
 
     @property
     def _replicas(self) -> int:
         return self._wanted or (REPLICAS if self._connection.clustered else 1)
 
-    # ------------------------------------------------------------------------------------------------ the stream
+    # Stream management
 
     async def ensure(self, deadline: float) -> State:
-        """Make the stream if it is missing; whoever comes first does it, the others find it.
+        """Create the event log's JetStream stream if it does not exist, and return the stream's metadata.
+
+        Several clients may call this method concurrently.
 
         Raises:
-            ControlPlaneUnreachable: the broker does not answer by then.
-            Unauthorized: it forbids this.
-            ReknitError: the stream cannot be made, or one of this name exists that cannot serve.
+            ControlPlaneUnreachable: If the broker does not respond before the monotonic `deadline`.
+            Unauthorized: If the credentials do not permit the operation.
+            ReknitError: If the stream cannot be created, or exists with an incompatible configuration.
         """
-        return await self._until(deadline, self._ensure)
+        return await self._retry(deadline, self._ensure)
 
     async def _ensure(self) -> State:
-        # both before the question: the connection may break once more meanwhile, and others append
-        self._doubtful, known = False, self._newest
+        # Do this before the request, during which the connection may break again and more events may arrive.
+        self._needs_check, known = False, self._latest
         try:
             try:
                 found = await self._info()
@@ -115,91 +123,99 @@ class EventLog:
                 if refused.code not in NOT_FOUND:
                     raise
                 found = await self._create()
-            found = await self._grown(found)
-            if await self._lacks(found, known):
-                if confined(self._connection):
-                    await ask_to_lift(self._connection, Lost(known, self._created))
+            found = await self._upgrade(found)
+            if await self._has_lost_events(found, known):
+                if is_restricted(self._connection):
+                    await request_lift(self._connection, Lost(known, self._created))
                 found = await lift(self._connection, found, known, older=found["created"] == self._created)
             self._served = True
             return self._check(found)
         except BaseException as error:
-            self._doubtful = True
+            self._needs_check = True
             if not self._served and isinstance(error, RequestError | Refused):
-                why = unmet(self._connection, error, time.monotonic() - self._began)
+                why = unsupported_broker_error(self._connection, error, time.monotonic() - self._started)
                 if why is not None:
                     raise why from error
             raise
 
-    async def lift_for(self, question: bytes) -> bytes:
-        """Do for somebody who may not change the stream what `ensure` would do; the question is a `Lost`."""
-        lost: Lost = msgpack_codec.decode(question, Lost)
-        async with self._lifting:
+    async def lift_for(self, request: bytes) -> bytes:
+        """Handle a request to advance the event log's sequence number after the broker has lost events.
+
+        Clients that lack the permission to modify the event log send this request. The payload is an encoded `Lost`.
+        """
+        lost: Lost = msgpack_codec.decode(request, Lost)
+        async with self._advance_lock:
             await self._ensure()
             found = await self._info()
-            if await self._lacks(found, lost.newest):
+            if await self._has_lost_events(found, lost.newest):
                 await lift(self._connection, found, lost.newest, older=found["created"] == lost.created)
         return b""
 
-    async def _lacks(self, found: dict[str, Any], known: int) -> bool:
-        """True if the stream has not come as far as it had once."""
+    async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
+        """Return whether the event log has lost events, that is, whether it ends before sequence number `known`."""
         if int(found["state"]["last_seq"]) >= known:
             return False
-        if self._connection.clustered:  # one that leads since just now may not have counted them all
-            await asyncio.sleep(_COUNTED)
+        if self._connection.clustered:  # A newly elected leader may briefly report a lower number.
+            await asyncio.sleep(_LEADER_SETTLE_TIME)
             found = await self._info()
         return int(found["state"]["last_seq"]) < known
 
-    def _doubt(self) -> None:
-        self._doubtful = True
+    def _mark_for_check(self) -> None:
+        self._needs_check = True
 
     async def _create(self) -> dict[str, Any]:
-        if confined(self._connection):
-            raise RequestError("it has no log yet: a service makes one", "nobody")
+        if is_restricted(self._connection):
+            raise RequestError("the event log does not exist yet; it is created when a service starts", "nobody")
         config = {
             "name": STREAM,
             "description": _DESCRIPTION,
             "subjects": list(STORED_SUBJECTS),
             "storage": "file",
             "retention": "limits",
-            "discard": "new",  # a full stream refuses; it never forgets
+            "discard": "new",  # When the stream is full, reject new events instead of deleting old ones.
             "num_replicas": self._replicas,
             "duplicate_window": int(self._window * 1e9),
             "republish": {"src": ">", "dest": f"{LIVE}.>"},
             "allow_direct": True,
             "metadata": {_REPLICAS: str(self._wanted) if self._wanted else _AUTO},
         }
-        if self._newest:  # there was a stream, and what was known of it stays true
-            config["first_seq"] = first_after(self._newest)
+        if self._latest:  # An earlier stream was lost, and its sequence numbers must not be reused.
+            config["first_seq"] = first_after(self._latest)
         try:
             return await self._call(f"STREAM.CREATE.{STREAM}", config)
         except Refused as refused:
             if refused.code == NO_PEERS and not self._wanted:
-                return await self._call(f"STREAM.CREATE.{STREAM}", {**config, "num_replicas": 1})  # it grows later
+                return await self._call(f"STREAM.CREATE.{STREAM}", {**config, "num_replicas": 1})  # Raised later.
             if refused.code != IN_USE:
                 raise
-            return await self._info()  # another one was faster
+            return await self._info()  # Another client created the stream first.
 
-    async def _grown(self, found: dict[str, Any]) -> dict[str, Any]:
-        """Let a stream that an older version made store the areas that are new since then, and on more brokers.
+    async def _upgrade(self, found: dict[str, Any]) -> dict[str, Any]:
+        """Add any missing NATS subjects and replicas to the configuration of an existing event log.
 
-        A cluster may have had fewer brokers when the stream was made. Replicas are only added here: taking some away is
-        for whoever runs the cluster.
+        The event log may have been created by an older version of reknit, or when the cluster had fewer brokers.
+        Replicas are never removed; that is left to the cluster's operator.
         """
-        if confined(self._connection):
+        if is_restricted(self._connection):
             return found
         config = found["config"]
-        here, replicas = set(config.get("subjects", ())), int(config.get("num_replicas", 1))
-        asked = self._wanted or (config.get("metadata") or {}).get(_REPLICAS) == _AUTO
-        few = bool(asked) and replicas < self._replicas
-        if config.get("description") != _DESCRIPTION or (here >= set(STORED_SUBJECTS) and not few):
+        existing, replicas = set(config.get("subjects", ())), int(config.get("num_replicas", 1))
+        managed = self._wanted or (config.get("metadata") or {}).get(_REPLICAS) == _AUTO
+        few = bool(managed) and replicas < self._replicas
+        if config.get("description") != _DESCRIPTION or (existing >= set(STORED_SUBJECTS) and not few):
             return found
-        more = {"subjects": sorted(here | set(STORED_SUBJECTS)), "num_replicas": max(replicas, self._replicas)}
+        more = {"subjects": sorted(existing | set(STORED_SUBJECTS)), "num_replicas": max(replicas, self._replicas)}
         try:
             return await self._call(f"STREAM.UPDATE.{STREAM}", {**config, **more})
         except Refused as refused:
-            if here < set(STORED_SUBJECTS):
+            if existing < set(STORED_SUBJECTS):
                 raise
-            _log.debug("stored on fewer brokers than wanted", have=replicas, want=self._replicas, reason=str(refused))
+            _log.debug(
+                "the event log has fewer replicas than requested",
+                have=replicas,
+                want=self._replicas,
+                reason=str(refused),
+            )
             return found
 
     def _check(self, found: dict[str, Any]) -> State:
@@ -209,7 +225,8 @@ class EventLog:
         if missing or republish.get("dest") != f"{LIVE}.>":
             what = f"does not store {', '.join(sorted(missing))}" if missing else f"does not republish to {LIVE}.>"
             raise ReknitError(
-                f"the stream {STREAM} at {self._connection.url} exists, but {what}", hint="was it made by hand?"
+                f"the stream {STREAM} at {self._connection.url} exists, but {what}",
+                hint="use a broker on which reknit can create this stream itself",
             )
         ahead = seconds_of(str(found.get("ts", ""))) - time.monotonic()
         state = State(
@@ -219,10 +236,10 @@ class EventLog:
             first=int(found["state"]["first_seq"]),
             mark=(config.get("metadata") or {}).get(MARK, ""),
         )
-        self._newest, self.first, self._created = max(self._newest, state.last), state.first, state.created
+        self._latest, self.first, self._created = max(self._latest, state.last), state.first, state.created
         return state
 
-    # ---------------------------------------------------------------------------------------------------- append
+    # Appending
 
     async def append(
         self,
@@ -233,19 +250,19 @@ class EventLog:
         expect_last: int | None = None,
         deadline: float = float("inf"),
     ) -> int:
-        """Store one message once and return its sequence; sent again, with the same `MSG_ID`, until it is acknowledged.
+        """Append a message to the event log exactly once, and return its sequence number.
 
-        Errors are those of `Bus.publish`; `expect_last`: refuse unless this is the newest sequence of the subject (0:
-        none).
+        The message is resent with the same message ID until it is acknowledged. See `Bus.publish` for `expect_last` and
+        the exceptions.
         """
         headers = {**headers, "Nats-Expected-Stream": STREAM}
         if expect_last is not None:
             headers[EXPECT_LAST] = str(expect_last)
-        above, first_sent, unsure, wait = self._newest, time.monotonic(), False, _FIRST_WAIT
+        above, first_sent, unsure, wait = self._latest, time.monotonic(), False, _FIRST_WAIT
 
         async def once() -> int:
             nonlocal unsure, wait
-            if self._doubtful:
+            if self._needs_check:
                 await self._ensure()
             age = time.monotonic() - first_sent
             if unsure and expect_last is None and age > 0.75 * self._window:
@@ -255,7 +272,7 @@ class EventLog:
                 unsure = False
             try:
                 left = max(deadline - time.monotonic(), 0.01)
-                answer = await self._connection.request(subject, data, headers=headers, timeout=min(wait, left))
+                reply = await self._connection.request(subject, data, headers=headers, timeout=min(wait, left))
             except RequestError as problem:
                 unsure = unsure or problem.why != "nobody"
                 wait = min(2 * wait, _LONGEST_WAIT)
@@ -263,28 +280,28 @@ class EventLog:
                     await self._ensure_soon(deadline)
                 raise
             try:
-                return int(unpacked(answer)["seq"])
+                return int(parse_reply(reply)["seq"])
             except Refused as refused:
                 if refused.code not in STALE:
                     raise
-                # It may be our own earlier attempt that came first. Then it is the one that follows on `expect_last`.
+                # An earlier attempt of this call may have succeeded. It would be the next message after `expect_last`.
                 own = await self._is_next(subject, (expect_last or 0) + 1, headers[MSG_ID])
                 if own:
                     return own
-                raise StaleWorld(f"{subject}: {refused}; expected {expect_last}") from None
+                raise StaleWorld(f"compare-and-set on {subject} failed: {refused}; expected {expect_last}") from None
 
-        seq = await self._until(deadline, once)
-        self._newest = max(self._newest, seq)
+        seq = await self._retry(deadline, once)
+        self._latest = max(self._latest, seq)
         return seq
 
     async def _ensure_soon(self, deadline: float) -> None:
-        """Make the stream if it is missing; while brokers elect a leader nobody can tell whether it is."""
+        """Try for up to one second to create the event log if it is missing. This fails during a leader election."""
         try:
             await self.ensure(min(deadline, time.monotonic() + 1.0))
         except Unauthorized:
             raise
         except ControlPlaneUnreachable as error:
-            _log.debug("nobody takes events just now", reason=str(error))
+            _log.debug("the event log is temporarily unavailable", reason=str(error))
 
     async def _is_next(self, subject: str, from_seq: int, msg_id: str) -> int:
         found = await self._get({"seq": from_seq, "next_by_subj": subject})
@@ -293,26 +310,26 @@ class EventLog:
     async def _find(self, subject: str, from_seq: int, msg_id: str) -> int:
         found = 0
 
-        def look(stored: Stored) -> None:
+        def check_id(stored: Stored) -> None:
             nonlocal found
             if stored.headers.get(MSG_ID) == msg_id:
                 found = stored.seq
 
-        await self.replay([subject], from_seq, look, headers_only=True)
+        await self.replay([subject], from_seq, check_id, headers_only=True)
         return found
 
-    # ------------------------------------------------------------------------------------------------------ read
+    # Reading
 
     async def last(self, subject: str, deadline: float = float("inf")) -> Stored | None:
-        """Return the newest message of a subject, read where the truth is (not from a replica)."""
-        return await self._until(deadline, lambda: self._get({"last_by_subj": subject}))
+        """Return the event log's latest message on a NATS subject, or None if there is none."""
+        return await self._retry(deadline, lambda: self._get({"last_by_subj": subject}))
 
     async def next(self, subject: str, from_seq: int, deadline: float = float("inf")) -> Stored | None:
-        """Return the first message of a subject with at least this sequence; None if there is none."""
-        return await self._until(deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject}))
+        """Return the event log's first message on `subject` at or after sequence number `from_seq`, or None."""
+        return await self._retry(deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject}))
 
     async def read(self, filters: Sequence[str], sink: Callable[[Stored], None], deadline: float) -> None:
-        """Give `sink` all that is stored and matches, in order; goes on where it was if the connection breaks."""
+        """Call `sink` with each event log message that matches `filters`, in order, resuming after a disconnect."""
         last = 0
 
         def note(stored: Stored) -> None:
@@ -320,10 +337,10 @@ class EventLog:
             last = stored.seq
             sink(stored)
 
-        await self._until(deadline, lambda: self.replay(filters, last + 1, note))
+        await self._retry(deadline, lambda: self.replay(filters, last + 1, note))
 
     async def _get(self, query: dict[str, Any]) -> Stored | None:
-        if confined(self._connection):
+        if is_restricted(self._connection):
             got: list[Stored] = []
             only, subject = ("first", query["next_by_subj"]) if "seq" in query else ("last", query["last_by_subj"])
             async with self.reads.one():
@@ -347,9 +364,9 @@ class EventLog:
     async def replay(
         self, filters: Sequence[str], from_seq: int, sink: Callable[[Stored], None], *, headers_only: bool = False
     ) -> None:
-        """Give `sink` every stored message that matches one of the filters, in order, from a sequence on to the newest.
+        """Call `sink` with each event log message that matches `filters`, starting at sequence number `from_seq`.
 
-        Whoever listens to the live subjects before this begins misses nothing.
+        To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before calling this method.
         """
 
         def note(stored: Stored) -> None:
@@ -359,17 +376,17 @@ class EventLog:
         async with self.reads.one():
             await replay(self._connection, STREAM, filters, from_seq, note, headers_only=headers_only)
 
-    # ----------------------------------------------------------------------------------------------------- parts
+    # Internals
 
     async def _info(self) -> dict[str, Any]:
         async with self.reads.one():
-            return await stream_info(self._connection, STREAM, timeout=_ANSWER)
+            return await stream_info(self._connection, STREAM, timeout=_REPLY_TIMEOUT)
 
-    async def _call(self, verb: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        return await call(self._connection, verb, body, timeout=_ANSWER)
+    async def _call(self, operation: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+        return await call(self._connection, operation, body, timeout=_REPLY_TIMEOUT)
 
-    async def _until(self, deadline: float, once: Callable[[], Awaitable[T]]) -> T:
-        """Try until it works, the broker refuses for good, or time is over."""
+    async def _retry(self, deadline: float, once: Callable[[], Awaitable[T]]) -> T:
+        """Retry an operation until it succeeds, the broker rejects it permanently, or the deadline passes."""
         pause = 0.01
         while True:
             await self._connection.wait_connected(deadline)
@@ -379,9 +396,11 @@ class EventLog:
                 problem = str(error)
             except Refused as refused:
                 if refused.status != NOT_NOW and refused.code not in TRANSIENT:
-                    raise ReknitError(f"the broker at {self._connection.url} refused: {refused}") from refused
-                problem = f"it refused: {refused}"
+                    raise ReknitError(
+                        f"the broker at {self._connection.url} rejected the request: {refused}"
+                    ) from refused
+                problem = f"temporarily rejected: {refused}"
             if time.monotonic() + pause > deadline:
-                raise ControlPlaneUnreachable(f"the broker at {self._connection.url} did not do it in time: {problem}")
+                raise ControlPlaneUnreachable(f"a request to the broker at {self._connection.url} timed out: {problem}")
             await asyncio.sleep(pause)
             pause = min(2 * pause, 0.2 if self._connection.clustered else 0.5)

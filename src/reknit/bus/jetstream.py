@@ -18,20 +18,20 @@ OLDEST = (2, 10, 0)  # The oldest supported version of nats-server.
 OPENS_WITHIN = 2.0  # Seconds that a broker may take to open its store after it starts.
 API = "$JS.API"
 EXPECT_LAST = "Nats-Expected-Last-Subject-Sequence"
-"""Header of an append that is refused unless this is the newest sequence of its subject (0: none yet)."""
-STALE = frozenset({10070, 10071, 10164})  # codes: the newest sequence is another one
+"""Compare-and-set header: the expected latest sequence number on the subject, or 0 if there should be none."""
+STALE = frozenset({10070, 10071, 10164})  # Error codes for a failed compare-and-set.
 NO_STREAM = 10059
-NOT_FOUND = frozenset({10037, NO_STREAM})  # codes: no such message, no such stream
-IN_USE = 10058  # code: a stream of this name is there, made otherwise
-NO_JETSTREAM = frozenset({10039, 10076})  # codes: the account, or the broker, has no JetStream
-NO_PEERS = 10005  # code: the cluster has fewer brokers, now, than replicas are wanted
+NOT_FOUND = frozenset({10037, NO_STREAM})  # Error codes for a missing message or stream.
+IN_USE = 10058  # A stream with this name exists with a different configuration.
+NO_JETSTREAM = frozenset({10039, 10076})  # JetStream is not enabled for the account or the broker.
+NO_PEERS = 10005  # The cluster currently has fewer brokers than the requested replicas.
 TRANSIENT = frozenset({10026, 10158})
 """Codes worth a retry: the stream is at its consumer limit; a message with the same ID is still being replicated."""
-NOT_NOW = 503  # status: no leader, no space, not yet open; it may become better
+NOT_NOW = 503  # Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
 
 
 class Refused(ReknitError):
-    """The broker refused a request."""
+    """Raised when the NATS broker replies to a JetStream API request with an error."""
 
     def __init__(self, error: dict[str, Any]) -> None:
         super().__init__(str(error.get("description", error)))
@@ -40,7 +40,7 @@ class Refused(ReknitError):
 
 
 async def call(
-    connection: Connection, verb: str, body: dict[str, Any] | None = None, *, timeout: float
+    connection: Connection, operation: str, body: dict[str, Any] | None = None, *, timeout: float
 ) -> dict[str, Any]:
     """Send a JetStream API request, such as `STREAM.INFO.REKNIT`, and return the reply.
 
@@ -49,11 +49,11 @@ async def call(
         RequestError: If no reply arrives.
     """
     payload = json.dumps(body).encode() if body is not None else b""
-    return unpacked(await connection.request(f"{API}.{verb}", payload, timeout=timeout))
+    return parse_reply(await connection.request(f"{API}.{operation}", payload, timeout=timeout))
 
 
 async def stream_info(connection: Connection, stream: str, *, timeout: float) -> dict[str, Any]:
-    """Return a stream's configuration and state. In a cluster, only the reply of the stream's leader is accepted."""
+    """Return a JetStream stream's configuration and state. In a cluster, only the stream leader's reply is used."""
     info = await call(connection, f"STREAM.INFO.{stream}", timeout=timeout)
     if connection.clustered and not info.get("cluster", {}).get("leader"):
         # Without a leader any replica replies, and a lagging replica would look like a log that has lost events.
@@ -61,45 +61,50 @@ async def stream_info(connection: Connection, stream: str, *, timeout: float) ->
     return info
 
 
-def unpacked(answer: Msg) -> dict[str, Any]:
-    """Return what the broker answered; Refused if that was no."""
-    body: dict[str, Any] = json.loads(answer.data)
+def parse_reply(response: Msg) -> dict[str, Any]:
+    """Parse a JetStream API reply, and raise `Refused` if it contains an error."""
+    body: dict[str, Any] = json.loads(response.data)
     if "error" in body:
         raise Refused(body["error"])
     return body
 
 
-def unmet(connection: Connection, error: RequestError | Refused, asking: float) -> UsageError | None:
-    """Return why this broker will never store anything, None if it may yet."""
+def unsupported_broker_error(
+    connection: Connection, error: RequestError | Refused, elapsed: float
+) -> UsageError | None:
+    """Return an error if the broker is too old or lacks JetStream, or None if the failure may be temporary."""
     url, version = connection.url, connection.version
     if version and version < OLDEST:
-        said, wanted = (".".join(map(str, v)) for v in (version, OLDEST))
-        return UsageError(f"the broker at {url} is nats-server {said}; {wanted} or newer is needed")
-    none = not connection.stores if isinstance(error, RequestError) else error.code in NO_JETSTREAM
-    if not none or asking < OPENS_WITHIN:
+        actual, wanted = (".".join(map(str, v)) for v in (version, OLDEST))
+        return UsageError(f"the broker at {url} runs nats-server {actual}, but {wanted} or newer is required")
+    no_jetstream = not connection.stores if isinstance(error, RequestError) else error.code in NO_JETSTREAM
+    if not no_jetstream or elapsed < OPENS_WITHIN:
         return None
     return UsageError(
-        f"the broker at {url} has no JetStream, or not for this user: it cannot store events",
+        f"the broker at {url} cannot store events: JetStream is disabled for the server or for this account",
         hint="start nats-server with --jetstream (and --store_dir), and enable it for the account",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """One message of the journal."""
+    """A raw message from the event log."""
 
     subject: str
     seq: int
     headers: dict[str, str]
     data: bytes
-    previous: int = 0  # sequence before it on the same subject; only known of live messages
-    time: float = 0.0  # when the broker stored it, seconds since the epoch by its clock; 0: not told
+    previous: int = 0  # Previous sequence number on the same subject. Set only for live messages.
+    time: float = 0.0  # Unix time at which the broker stored the message, or 0 if unknown.
 
 
 def live(message: Msg) -> Stored | None:
-    """Return what a message on a live subject stands for, None if it did not come from the journal."""
+    """Convert a NATS message that announces a new event log entry to a `Stored` record.
+
+    Returns None if the message did not come from the event log.
+    """
     headers = message.headers or {}
-    if message.subject != f"{LIVE}.{headers.get('Nats-Subject')}":  # headers are for anybody to write, subjects are not
+    if message.subject != f"{LIVE}.{headers.get('Nats-Subject')}":  # Headers can be forged, but subjects cannot.
         return None
     try:
         return Stored(
@@ -114,22 +119,22 @@ def live(message: Msg) -> Stored | None:
         return None
 
 
-def place_of(reply: str) -> tuple[int, float]:
-    """Sequence in the stream and time of storing, from `$JS.ACK.…` (9 tokens, or more with a domain)."""
+def parse_ack_position(reply: str) -> tuple[int, float]:
+    """Parse the stream sequence number and storage time from a `$JS.ACK` reply subject."""
     tokens = reply.split(".")
     first = 5 if len(tokens) == 9 else 7
-    # whole microseconds, as `seconds_of` has them: whoever reads the log is told the same, live or later
+    # Truncate to microseconds like `seconds_of`, so that live and replayed events have identical timestamps.
     return int(tokens[first]), int(tokens[first + 2]) // 1000 / 1e6
 
 
-def number_of(reply: str) -> int:
-    """Which of a consumer's messages this is, from 1; see `place_of`."""
+def parse_ack_number(reply: str) -> int:
+    """Parse the consumer sequence number, which starts at 1, from a `$JS.ACK` reply subject."""
     tokens = reply.split(".")
     return int(tokens[6 if len(tokens) == 9 else 8])
 
 
 def seconds_of(text: str) -> float:
-    """Seconds since the epoch of a time as the broker writes it, 0 if it is none."""
+    """Convert an ISO 8601 timestamp to Unix time. Return 0 if the timestamp is invalid."""
     try:
         return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):
@@ -137,7 +142,7 @@ def seconds_of(text: str) -> float:
 
 
 def header_lines(raw: bytes) -> dict[str, str]:
-    """Headers of a message that was got by its number."""
+    """Parse the raw header block of a message that was fetched by sequence number."""
     found = {}
     for line in raw.decode("utf-8", "replace").split("\r\n")[1:]:
         key, colon, value = line.partition(":")

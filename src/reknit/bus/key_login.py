@@ -1,10 +1,10 @@
-"""How a connection gets into a secured broker: TLS with the key's certificate, then as a user of one role and job."""
+"""Authenticates to a secured broker with mutual TLS and a NATS user JWT for one role and job."""
 
 from __future__ import annotations
 
 import secrets
 import ssl
-from typing import Any
+from typing import Any, NamedTuple
 
 import nats.errors
 from nats.aio.client import Client
@@ -16,52 +16,68 @@ from reknit.security.nats_jwt import ACCOUNT, USER, NKey
 
 from ._compat import TlsClient
 
-NO_KEY = "it is secured, and no key was given (or its certificate is not one that this machine trusts)"
-OTHER_KEY = "the key is of another cluster, or was replaced by a rotation"
-HINT = "give --nats a key file: `reknit secure node NAME` makes one, on the broker's machine"
+NO_KEY = "the broker requires a credentials file and none was given, or its certificate is not trusted"
+OTHER_KEY = "the credentials file belongs to a different cluster or was replaced by a key rotation"
+HINT = "pass a credentials file to --nats; create one with `reknit secure node NAME` on the broker's machine"
 
 
 class KeyLogin:
-    """One user, made for one connection; the key file is read again whenever that is made anew."""
+    """Authenticates one connection to a secured broker as a temporary NATS user.
+
+    The credentials file is reread on every reconnect.
+    """
 
     def __init__(self, endpoint: Endpoint) -> None:
         key = read_key(endpoint.key)
         key.check(endpoint.job)
         self.role = endpoint.role or key.role
         if self.role not in key.credentials[-1].signing:
-            raise Unauthorized(f"the key {key.name!r} has the role {key.role}, not {self.role}", hint=HINT)
+            raise Unauthorized(
+                f"the credentials file for {key.name!r} has the role {key.role}, but {self.role} is required", hint=HINT
+            )
         self._endpoint = endpoint
         self._user = NKey(USER, secrets.token_bytes(32))
-        self.inbox = f"_INBOX.{self._user.public}"  # nobody else may listen below it
+        self.inbox = f"_INBOX.{self._user.public}"  # Only this user may subscribe to subjects under this prefix.
 
     def client(self) -> Client:
-        """Return a client of the library that is to be connected with `options`."""
+        """Return a new, unconnected nats-py client that uses the TLS certificate in the credentials file."""
         return TlsClient(lambda: broker_context(self._endpoint.key))
 
     def options(self) -> dict[str, Any]:
-        """Return what `Client.connect` needs."""
+        """Return the TLS and authentication arguments for `Client.connect`."""
         return {
-            "tls_handshake_first": True,  # else whoever sits in between could say that no TLS is needed
+            "tls_handshake_first": True,  # Prevents a man-in-the-middle from disabling TLS.
             "tls_hostname": BROKER_NAME,
             "user_jwt_cb": self._jwt,
             "signature_cb": lambda nonce: self._user.sign(nonce).encode(),
         }
 
     def _jwt(self) -> bytes:
-        end, key = self._endpoint, read_key(self._endpoint.key)
+        endpoint, key = self._endpoint, read_key(self._endpoint.key)
         signer = NKey(ACCOUNT, key.credentials[-1].signing[self.role])
         account = key.system_account if self.role == "system" else key.account
-        claims = {"type": "user", "issuer_account": account, "tags": [f"job:{end.job}"]}
-        return signer.issue(self._user.public, end.member, **claims).encode()
+        claims = {"type": "user", "issuer_account": account, "tags": [f"job:{endpoint.job}"]}
+        return signer.issue(self._user.public, endpoint.member, **claims).encode()
 
 
-def refusal(error: Exception, *, with_key: bool) -> str:
-    """Say why a connection has failed, if it is for who we are or who the broker is; else ""."""
+class Refusal(NamedTuple):
+    """An authentication or certificate failure on a connection to the broker."""
+
+    reason: str
+    hint: str = HINT  # The next step for the user. The default is to pass a valid credentials file.
+
+
+def refusal(error: Exception, *, with_key: bool) -> Refusal | None:
+    """Describe a connection error if it is an authentication or certificate failure. Otherwise return None."""
     if "authorization violation" in str(error).lower() or isinstance(error, nats.errors.AuthorizationError):
-        return "it does not know this key" if with_key else str(error).removeprefix("nats: ")
+        if with_key:
+            return Refusal("the broker does not recognize this credentials file")
+        return Refusal(str(error).removeprefix("nats: "), "check the user and password, or the job's endpoint file")
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{OTHER_KEY} ({error.verify_message})" if with_key else NO_KEY
+        return Refusal(f"{OTHER_KEY} ({error.verify_message})" if with_key else NO_KEY)
     reason = str(getattr(error, "reason", "")) if isinstance(error, ssl.SSLError) else ""
     if "CERTIFICATE_EXPIRED" in reason:
-        return "the key has expired, by the broker's clock"
-    return OTHER_KEY if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason) else ""
+        return Refusal("the credentials file has expired according to the broker's clock")
+    if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
+        return Refusal(OTHER_KEY)
+    return None

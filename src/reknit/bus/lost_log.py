@@ -1,8 +1,9 @@
-"""A log that was lost: the broker came back with an empty store, or with an older one, from a backup say.
+"""Recovery for a broker that restarted with an empty store or from a backup.
 
-A sequence is an event's place for good: what is newer than what rests on it, and who has heard an event once does not
-take an earlier one. So whoever comes back first and knows of a higher sequence than the stream has lifts the stream
-above it, and marks it, so that all others see that something is missing. What is put back there is for agents to say.
+Sequence numbers must never be reused, because event ordering depends on them and subscribers ignore numbers that they
+have already passed. The first client that reconnects and has seen a higher sequence number therefore advances the
+stream past that number. It also marks the stream, so that other clients notice the loss. The agents then republish the
+events that the run still needs.
 """
 
 from __future__ import annotations
@@ -14,67 +15,83 @@ from reknit.events.subjects import DATA, LIVE, ROOT, STREAM, STRIDE, service_sub
 from reknit.runtime import log, msgpack_codec
 
 from .connection import Connection, RequestError
-from .jetstream import Stored, call, live, unpacked
+from .jetstream import Stored, call, live, parse_reply
 from .replay import replay
 
 MARK = "reknit-log"
-"""Key of the stream's metadata that has another value each time that events were found to be missing."""
-FILLER = f"{ROOT}.-.job.filler"  # subject of empty messages that only use up sequences, and are removed at once
+"""Stream metadata key whose value changes each time that events are found to be missing."""
+FILLER = f"{ROOT}.-.job.filler"  # Subject of the temporary empty messages that use up sequence numbers.
 COPY_OF = "Reknit-Copy-Of"
-"""Header of an event that was stored anew: the sequence that it had, by which those know it who have heard it there."""
-FEW = 5_000
-"""So many events of a new stream are stored anew, above the others; where there are more, sequences are used up."""
-_ANSWER = 5.0
-_CROWD = 2_000  # fillers on their way at a time
-_REST = 0.1  # seconds in which what was stored before a purge has been sent on
+"""Header with the original sequence number of a copied event, which lets subscribers skip the duplicate."""
+MAX_COPIED_EVENTS = 5_000
+"""Maximum number of events to copy to higher sequence numbers. Larger streams are advanced with filler messages."""
+_REPLY_TIMEOUT = 5.0
+_FILLER_BATCH = 2_000  # Maximum number of filler messages in flight.
+_PURGE_SETTLE_TIME = 0.1  # Seconds to wait for the broker to republish the messages stored before a purge.
 
-_log = log.get("journal")
+_log = log.get("event_log")
 
 
 class Lost(NamedTuple):
-    """What somebody knows of a stream that had come further."""
+    """The latest sequence number and the creation time of the event log, as seen before the broker lost events."""
 
     newest: int
     created: str
 
 
-async def ask_to_lift(connection: Connection, lost: Lost) -> NoReturn:
-    """Leave `lift` to a service; raises RequestError, so that the caller looks again."""
-    await connection.request(service_subject("log", "lift"), msgpack_codec.encode(lost), timeout=_ANSWER)
-    raise RequestError("the log lacks events; a service was told", "nobody")
+async def request_lift(connection: Connection, lost: Lost) -> NoReturn:
+    """Ask a service to advance the event log's sequence number after the broker has lost events.
+
+    This function always raises `RequestError`, so that the caller checks the event log again.
+    """
+    await connection.request(service_subject("log", "lift"), msgpack_codec.encode(lost), timeout=_REPLY_TIMEOUT)
+    raise RequestError("the event log has lost events; requested a repair from a service", "nobody")
 
 
-def first_after(newest: int) -> int:
-    """Return where a stream begins or goes on that had come to this sequence once; 0 of none."""
-    return (newest // STRIDE + 1) * STRIDE if newest else 0
+def first_after(latest: int) -> int:
+    """Return the sequence number at which the event log continues after losing events up to number `latest`.
+
+    The result is the next multiple of `STRIDE`, or 0 if `latest` is 0.
+    """
+    return (latest // STRIDE + 1) * STRIDE if latest else 0
 
 
-async def lift(connection: Connection, found: dict[str, Any], newest: int, *, older: bool) -> dict[str, Any]:
-    """Let the stream of which the broker says `found` go on above `newest`, which it had once; returns its new state.
+async def lift(connection: Connection, found: dict[str, Any], latest: int, *, older: bool) -> dict[str, Any]:
+    """Advance the event log's sequence number past `latest`, so that the numbers of lost events are not reused.
 
-    `older`: it is the stream that it was, in an older state; what it has was heard. RequestError: to be tried again.
+    Args:
+        connection: A connection that has permission to modify the event log.
+        found: The current JetStream stream info.
+        latest: The highest sequence number that the event log is known to have reached.
+        older: Whether the event log was restored from a backup, so that subscribers have already seen its events.
+
+    Returns:
+        The updated JetStream stream info.
+
+    Raises:
+        RequestError: If a request fails. The caller should retry.
     """
     config, state = found["config"], found["state"]
-    _log.error("the broker came back without events that it had stored", has=state["last_seq"], had=newest)
-    first = first_after(newest)
-    metadata = {**(config.get("metadata") or {}), MARK: str(first)}  # the same for all who lift it at this moment
-    await call(connection, f"STREAM.UPDATE.{STREAM}", {**config, "metadata": metadata}, timeout=_ANSWER)
-    if not older and int(state["messages"]) <= FEW:
+    _log.error("the broker has lost events that it had stored", has=state["last_seq"], had=latest)
+    first = first_after(latest)
+    metadata = {**(config.get("metadata") or {}), MARK: str(first)}  # Equal for concurrent callers.
+    await call(connection, f"STREAM.UPDATE.{STREAM}", {**config, "metadata": metadata}, timeout=_REPLY_TIMEOUT)
+    if not older and int(state["messages"]) <= MAX_COPIED_EVENTS:
         await _store_above(connection, first)
         return await _info(connection)
     info = await _info(connection)
-    while (missing := newest - int(info["state"]["last_seq"])) > 0:
-        for _ in range(min(missing, _CROWD) - 1):
+    while (missing := latest - int(info["state"]["last_seq"])) > 0:
+        for _ in range(min(missing, _FILLER_BATCH) - 1):
             await connection.publish(FILLER)
-        # stored in order: with the last one acknowledged none is on its way any more, to come after the purge
-        unpacked(await connection.request(FILLER, b"", timeout=_ANSWER))
+        # Messages are stored in order, so after this acknowledgment no filler can arrive after the purge.
+        parse_reply(await connection.request(FILLER, b"", timeout=_REPLY_TIMEOUT))
         info = await _info(connection)
-    await call(connection, f"STREAM.PURGE.{STREAM}", {"filter": FILLER}, timeout=_ANSWER)
+    await call(connection, f"STREAM.PURGE.{STREAM}", {"filter": FILLER}, timeout=_REPLY_TIMEOUT)
     return info
 
 
 async def _store_above(connection: Connection, first: int) -> None:
-    """Let the stream go on at `first`, with all that it has, and all that is stored in this very moment."""
+    """Renumber the events in the event log to start at sequence number `first`, including concurrent appends."""
     below: dict[int, Stored] = {}
 
     def note(stored: Stored | None) -> None:
@@ -84,17 +101,18 @@ async def _store_above(connection: Connection, first: int) -> None:
     listener = await connection.subscribe(f"{LIVE}.>", lambda message: note(live(message)))
     try:
         await replay(connection, STREAM, [f"{ROOT}.*.>", f"{DATA}.*.>"], 1, note)
-        await call(connection, f"STREAM.PURGE.{STREAM}", {"seq": first}, timeout=_ANSWER)
-        await asyncio.sleep(_REST)
+        await call(connection, f"STREAM.PURGE.{STREAM}", {"seq": first}, timeout=_REPLY_TIMEOUT)
+        await asyncio.sleep(_PURGE_SETTLE_TIME)
     finally:
         await listener.stop()
     for _, stored in sorted(below.items()):
         headers = {key: value for key, value in stored.headers.items() if not key.startswith("Nats-")}
-        # an id of its own, for the broker remembers the first one, and the same for all who do this at the same time
+        # The copy needs a new ID, or the broker would drop it as a duplicate. The ID is deterministic, so that
+        # concurrent callers store only one copy.
         headers[COPY_OF] = str(stored.seq)
         headers["Nats-Msg-Id"] = f"{stored.subject}/{headers.get('ce-id', '')}/{first}"
-        unpacked(await connection.request(stored.subject, stored.data, headers=headers, timeout=_ANSWER))
+        parse_reply(await connection.request(stored.subject, stored.data, headers=headers, timeout=_REPLY_TIMEOUT))
 
 
 async def _info(connection: Connection) -> dict[str, Any]:
-    return await call(connection, f"STREAM.INFO.{STREAM}", timeout=_ANSWER)
+    return await call(connection, f"STREAM.INFO.{STREAM}", timeout=_REPLY_TIMEOUT)

@@ -1,7 +1,7 @@
-"""Services as NATS knows them: answers to `$SRV.PING`, `$SRV.INFO`, `$SRV.STATS`, so that `nats micro ls` finds ours.
+"""Implements NATS service discovery (`$SRV.PING`, `$SRV.INFO`, `$SRV.STATS`), so that `nats micro ls` lists reknit.
 
-`nats.micro` subscribes with one client of the library and is deaf once that was given up and a new one made; what it
-answers is made by it here, the listening is our connection's.
+`nats.micro` binds to one nats-py client and stops responding when that client is replaced. This module therefore uses
+only its response types, and subscribes through `Connection`.
 """
 
 from __future__ import annotations
@@ -25,29 +25,34 @@ from reknit.runtime import log
 from reknit.runtime.errors import ReknitError
 
 from .connection import Connection
-from .request_reply import RequestServer, Served, wants_answer
+from .request_reply import RequestServer, Served, expects_reply
 
 _SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")
 _log = log.get("registry")
 
 
 class Micro:
-    """Announces this process as a service, and asks which others answer."""
+    """Registers this process as a NATS service and discovers other services."""
 
-    def __init__(self, connection: Connection, answers: RequestServer) -> None:
+    def __init__(self, connection: Connection, handlers: RequestServer) -> None:
         self._connection = connection
-        self._answers = answers
+        self._request_server = handlers
 
     def announce(
         self, name: str, description: str, health: Callable[[], tuple[str, str]], about: Mapping[str, Any]
     ) -> None:
-        """Answer from now on, in the background; whatever goes wrong with it is only logged.
+        """Register this process for NATS service discovery, so that `nats micro ls` lists it.
 
-        `health` tells `passing` or `warning`, and why in words; `about` what else the service knows of itself, for the
-        statistics, `http` being where its page is.
+        Requests are handled in the background. Errors are logged, not raised.
+
+        Args:
+            name: Service name, without the `reknit-` prefix.
+            description: One-line description of the service.
+            health: Returns `passing` or `warning`, and a reason.
+            about: Additional data for the statistics. The key `http` holds the service's HTTP address.
         """
-        # here: workers and the command line have a bus too, and never need it
-        from nats.micro.service import (  # noqa: PLC0415 - said above
+        # Imported lazily, because workers and the CLI never need it.
+        from nats.micro.service import (  # noqa: PLC0415
             EndpointInfo,
             EndpointStats,
             ServiceInfo,
@@ -57,78 +62,78 @@ class Micro:
 
         process = psutil.Process()
         version, started = importlib.metadata.version("reknit"), datetime.now(UTC)
-        who = {
+        identity = {
             "name": f"reknit-{name}",
             "id": secrets.token_hex(5),
             "version": version if _SEMVER.fullmatch(version) else "0.0.0",
         }
 
-        def told() -> dict[str, Any]:
-            how, why = health()
-            shown = {"version": version, "node": socket.gethostname(), "pid": str(os.getpid()), "health": how}
-            return {**who, "metadata": {**shown, "reason": why, "address": str(about.get("http", ""))}}
+        def common_fields() -> dict[str, Any]:
+            status, why = health()
+            shown = {"version": version, "node": socket.gethostname(), "pid": str(os.getpid()), "health": status}
+            return {**identity, "metadata": {**shown, "reason": why, "address": str(about.get("http", ""))}}
 
         def endpoint(served: Served) -> dict[str, Any]:
-            return {"name": served.verb, "subject": served.subject, "queue_group": served.service}
+            return {"name": served.operation, "subject": served.subject, "queue_group": served.service}
 
         def info() -> Any:
-            endpoints = [EndpointInfo(**endpoint(s), metadata={}) for s in self._answers.served]
-            return ServiceInfo(**told(), description=description, endpoints=endpoints)
+            endpoints = [EndpointInfo(**endpoint(s), metadata={}) for s in self._request_server.served]
+            return ServiceInfo(**common_fields(), description=description, endpoints=endpoints)
 
         def stats() -> Any:
             endpoints = [
                 EndpointStats(
                     **endpoint(s),
-                    num_requests=s.questions,
+                    num_requests=s.requests,
                     num_errors=s.failures,
                     last_error=s.last_failure,
                     processing_time=int(s.seconds * 1e9),
-                    average_processing_time=int(s.seconds * 1e9 / s.questions) if s.questions else 0,
+                    average_processing_time=int(s.seconds * 1e9 / s.requests) if s.requests else 0,
                     data={**about, "rss": process.memory_info().rss, "cpu_seconds": time.process_time()},
                 )
-                for s in self._answers.served
+                for s in self._request_server.served
             ]
-            return ServiceStats(**told(), started=started, endpoints=endpoints)
+            return ServiceStats(**common_fields(), started=started, endpoints=endpoints)
 
-        answers = {"PING": lambda: ServicePing(**told()), "INFO": info, "STATS": stats}
-        self._answers.tasks.start(self._listen(f".{who['name']}", f".{who['id']}", answers))
+        handlers = {"PING": lambda: ServicePing(**common_fields()), "INFO": info, "STATS": stats}
+        self._request_server.tasks.start(self._subscribe(f".{identity['name']}", f".{identity['id']}", handlers))
 
-    async def _listen(self, name: str, id_: str, answers: Mapping[str, Callable[[], Any]]) -> None:
+    async def _subscribe(self, name: str, id_: str, handlers: Mapping[str, Callable[[], Any]]) -> None:
         try:
-            for verb, answer in answers.items():
-                for whom in ("", name, name + id_):
-                    await self._connection.subscribe(f"$SRV.{verb}{whom}", self._answering(answer))
+            for operation, handler in handlers.items():
+                for suffix in ("", name, name + id_):
+                    await self._connection.subscribe(f"$SRV.{operation}{suffix}", self._responder(handler))
         except ReknitError as error:
-            _log.warning("does not answer $SRV questions", reason=str(error))
+            _log.warning("failed to subscribe to service discovery requests", reason=str(error))
 
-    def _answering(self, answer: Callable[[], Any]) -> Callable[[Msg], None]:
+    def _responder(self, handler: Callable[[], Any]) -> Callable[[Msg], None]:
         def on_message(message: Msg) -> None:
-            if wants_answer(message):
-                self._answers.tasks.start(self._send(message.reply, answer()))
+            if expects_reply(message):
+                self._request_server.tasks.start(self._send(message.reply, handler()))
 
         return on_message
 
-    async def _send(self, reply: str, said: Any) -> None:
+    async def _send(self, reply: str, response: Any) -> None:
         try:
-            await self._connection.publish(reply, json.dumps(said.to_dict()).encode())
+            await self._connection.publish(reply, json.dumps(response.to_dict()).encode())
         except ReknitError as error:
-            _log.debug("answer not sent", reason=str(error))
+            _log.debug("failed to send a service discovery reply", reason=str(error))
 
-    async def ask(self, seconds: float, verb: str = "PING") -> dict[str, dict[str, Any]]:
-        """Ask all services of this account; return id -> what each answers within so many seconds."""
+    async def ask(self, seconds: float, operation: str = "PING") -> dict[str, dict[str, Any]]:
+        """Send a discovery request to all services, and return the replies received within `seconds`, by service ID."""
         found: dict[str, dict[str, Any]] = {}
 
         def on_message(message: Msg) -> None:
             try:
-                said = json.loads(message.data)
-                found[str(said["id"])] = said
+                response = json.loads(message.data)
+                found[str(response["id"])] = response
             except (ValueError, KeyError, TypeError):
-                return  # nobody is there (a status without data), or it is no answer of this protocol
+                return  # A "no responders" status, or a reply in a different protocol.
 
         inbox = self._connection.new_inbox()
         listener = await self._connection.subscribe(inbox, on_message)
         try:
-            await self._connection.publish(f"$SRV.{verb}", reply=inbox)
+            await self._connection.publish(f"$SRV.{operation}", reply=inbox)
             await asyncio.sleep(seconds)
         finally:
             await listener.stop()

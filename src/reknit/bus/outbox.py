@@ -1,4 +1,4 @@
-"""The outbox: events to be stored without anybody waiting for it, in the order they were put in, over outages."""
+"""A queue that publishes events in the background, in order, and retries during broker outages."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _log = log.get("outbox")
 
 @dataclass(frozen=True, slots=True)
 class OutboxMessage:
-    """One event on its way."""
+    """An encoded event that is ready to be published."""
 
     subject: str
     data: bytes
@@ -28,70 +28,71 @@ class OutboxMessage:
 
 
 class Outbox:
-    """Stores letters one after another, each exactly once."""
+    """Publishes queued messages to the event log in order, exactly once each."""
 
-    def __init__(self, journal: EventLog) -> None:
-        # letters that will never be stored: too many wait (`full`), or the broker says no (`forbidden`, `refused`)
+    def __init__(self, event_log: EventLog) -> None:
+        # Number of dropped messages by cause: the queue was `full`, or the broker rejected them (`forbidden`,
+        # `refused`).
         self.dropped: Counter[str] = Counter()
-        self._journal = journal
-        self._letters: deque[OutboxMessage] = deque()
-        self._some = asyncio.Event()
-        self._none = asyncio.Event()
-        self._none.set()
+        self._event_log = event_log
+        self._messages: deque[OutboxMessage] = deque()
+        self._not_empty = asyncio.Event()
+        self._empty = asyncio.Event()
+        self._empty.set()
         self._task = asyncio.create_task(self._run(), name="outbox")
 
     def __len__(self) -> int:
-        return len(self._letters)
+        return len(self._messages)
 
-    def put(self, letter: OutboxMessage) -> None:
-        """Put one in; if the outbox is full it is dropped, counted and logged."""
-        if len(self._letters) >= CAPACITY:
-            self._drop(letter, "full", f"{CAPACITY} wait already")
+    def put(self, message: OutboxMessage) -> None:
+        """Queue an event for publishing. If the queue is full, the event is dropped and an error is logged."""
+        if len(self._messages) >= CAPACITY:
+            self._drop(message, "full", f"the outbox already holds {CAPACITY} events")
             return
-        self._letters.append(letter)
-        self._none.clear()
-        self._some.set()
+        self._messages.append(message)
+        self._empty.clear()
+        self._not_empty.set()
 
     async def flush(self, timeout: float) -> bool:
-        """Wait until all is stored; False if it is not within `timeout` seconds."""
+        """Wait until all queued events are published. Return False if that takes longer than `timeout` seconds."""
         try:
             async with asyncio.timeout(timeout):
-                await self._none.wait()
+                await self._empty.wait()
         except TimeoutError:
             return False
         return True
 
     async def stop(self) -> None:
-        """Stop at once; what is not stored is lost, and said so."""
+        """Stop publishing immediately, and log a warning if queued messages are lost."""
         self._task.cancel()
         await asyncio.wait({self._task})
-        if self._letters:
-            _log.warning("closed before all was stored", lost=len(self._letters))
+        if self._messages:
+            _log.warning("the outbox was closed with unpublished events", lost=len(self._messages))
 
     async def _run(self) -> None:
         while True:
-            if not self._letters:
-                self._none.set()
-                self._some.clear()
-                await self._some.wait()
-            letter = self._letters[0]
+            if not self._messages:
+                self._empty.set()
+                self._not_empty.clear()
+                await self._not_empty.wait()
+            message = self._messages[0]
             try:
-                await self._journal.append(letter.subject, letter.data, letter.headers)
+                await self._event_log.append(message.subject, message.data, message.headers)
             except Forbidden as error:
-                self._drop(letter, "forbidden", str(error))
+                self._drop(message, "forbidden", str(error))
             except ControlPlaneUnreachable as error:
-                _log.warning("waiting for the broker", letters=len(self._letters), reason=str(error))
+                _log.warning("waiting for the broker", pending=len(self._messages), reason=str(error))
                 await asyncio.sleep(_PAUSE)
                 continue
             except ReknitError as error:
-                self._drop(letter, "refused", str(error))
-            except Exception as error:  # noqa: BLE001 - one letter must not hold up all that follow
-                _log.error("letter not stored", subject=letter.subject, exc_info=error)
-                self._drop(letter, "refused", str(error))
-            self._letters.popleft()
+                self._drop(message, "refused", str(error))
+            except Exception as error:  # noqa: BLE001 - one message must not block the queue
+                _log.error("failed to publish an event", subject=message.subject, exc_info=error)
+                self._drop(message, "refused", str(error))
+            self._messages.popleft()
 
-    def _drop(self, letter: OutboxMessage, cause: str, reason: str) -> None:
+    def _drop(self, message: OutboxMessage, cause: str, reason: str) -> None:
         self.dropped[cause] += 1
         count = self.dropped[cause]
         if count == 1 or count % 1000 == 0:
-            _log.error("event dropped", subject=letter.subject, cause=cause, dropped=count, reason=reason)
+            _log.error("event dropped", subject=message.subject, cause=cause, dropped=count, reason=reason)

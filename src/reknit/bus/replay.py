@@ -1,4 +1,4 @@
-"""Reads a stream in order, from a given sequence to the latest message, through a short-lived consumer."""
+"""Reads a JetStream stream in order, from a given sequence number to its end, through a temporary consumer."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from .connection import Connection, RequestError
-from .jetstream import API, Stored, call, number_of, place_of, stream_info
+from .jetstream import API, Stored, call, parse_ack_number, parse_ack_position, stream_info
 
-_ANSWER = 5.0
-_STALL = 5.0
+_REPLY_TIMEOUT = 5.0
+_STALL_TIMEOUT = 5.0
 _ATTEMPTS = 30  # With three replicas, all of these miss the leader once in 200,000 reads. The caller then retries.
 _NEXT_ATTEMPT = 0.2  # Seconds without a reply before the next attempt to create a consumer starts.
 _BACKOFF = 1.2
 _BATCH = 500
-_BATCH_BYTES = 16 * 1024 * 1024  # more than one largest message, less than what makes the broker call us slow
+_BATCH_BYTES = 16 * 1024 * 1024  # Above the largest message size, and below the broker's slow consumer limit.
 
 
 async def replay(
@@ -34,13 +34,13 @@ async def replay(
     sink: Callable[[Stored], None],
     *,
     headers_only: bool = False,
-    only: str = "",  # "first" or "last": no more than that one
+    only: str = "",  # "first" or "last" reads only that message.
 ) -> None:
-    """Give `sink` every stored message that matches one of the filters, in order, from a sequence on to the newest.
+    """Call `sink` with each message of a JetStream stream that matches `filters`, in order from `from_seq`.
 
     Raises:
-        RequestError: the connection broke or the broker stalled; what was given so far was in order and complete.
-        Refused: the broker lets nobody read just now, or us never.
+        RequestError: If the connection breaks or the broker stalls. The messages delivered until then have no gaps.
+        Refused: If the broker rejects the read, either temporarily or permanently.
     """
     start = {"deliver_policy": "by_start_sequence", "opt_start_seq": max(from_seq, 1)}
     config: dict[str, Any] = {
@@ -51,27 +51,27 @@ async def replay(
         "headers_only": headers_only,
         "inactive_threshold": int(30e9),
     }
-    if confined(connection):
-        config["filter_subject"], sink = _as_one(filters, sink)
+    if is_restricted(connection):
+        config["filter_subject"], sink = _merge_filters(filters, sink)
     else:
         config["filter_subjects"] = list(filters)
     # In a cluster, a pull request could be sent before the new consumer's subscription has reached our broker.
-    push = confined(connection) or connection.clustered
+    push = is_restricted(connection) or connection.clustered
 
     async def create(name: str) -> dict[str, Any]:
         own = {**config, "name": name}
         if push:
             own |= {"deliver_subject": connection.new_inbox(), "flow_control": True}
-            own |= {"idle_heartbeat": int(_STALL * 1e9)}
+            own |= {"idle_heartbeat": int(_STALL_TIMEOUT * 1e9)}
         suffix = f".{own['filter_subject']}" if "filter_subject" in own else ""
         body = {"stream_name": stream, "action": "create", "config": own}
-        return await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_ANSWER)
+        return await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_REPLY_TIMEOUT)
 
     consumer = await (_create_on_leader(connection, stream, create) if connection.clustered else create(_new_name()))
     try:
         count = min(int(consumer["num_pending"]), 1) if only else int(consumer["num_pending"])
         if count and push:
-            await _pushed(connection, consumer["config"]["deliver_subject"], count, sink)
+            await _receive_pushed(connection, consumer["config"]["deliver_subject"], count, sink)
         elif count:
             await _pull(connection, f"{stream}.{consumer['name']}", count, sink)
     finally:
@@ -81,13 +81,13 @@ async def replay(
 async def _create_on_leader(
     connection: Connection, stream: str, create: Callable[[str], Coroutine[Any, Any, dict[str, Any]]]
 ) -> dict[str, Any]:
-    """Create consumers until the cluster places one on the stream's leader, and return that consumer's info.
+    """Create a JetStream consumer on the broker that leads the stream, and return the consumer's info.
 
-    The cluster places a consumer on a random replica, and the API has no option to choose one. A follower may lack
-    events that were already acknowledged, so its consumer is discarded. A dead broker is still chosen for some
-    minutes and never replies, so the next attempt starts without waiting for the previous one to time out.
+    A follower may lack events that were already acknowledged. The cluster places each consumer on a random replica, so
+    consumers are created and discarded until one is on the leader. Attempts overlap, because the cluster keeps choosing
+    a failed broker for some minutes.
     """
-    leader = (await stream_info(connection, stream, timeout=_ANSWER))["cluster"]["leader"]
+    leader = (await stream_info(connection, stream, timeout=_REPLY_TIMEOUT))["cluster"]["leader"]
     attempts: dict[asyncio.Task[dict[str, Any]], str] = {}
     delay = _NEXT_ATTEMPT
     try:
@@ -113,49 +113,53 @@ async def _create_on_leader(
 
 
 def _new_name() -> str:
-    """Return a consumer name that other clients cannot guess, because any client may delete a consumer by name."""
+    """Return a random JetStream consumer name, because any client that guesses the name can delete the consumer."""
     return secrets.token_hex(11)
 
 
 async def _delete(connection: Connection, stream: str, consumer: str) -> None:
-    """Delete a consumer without waiting for the reply. If the request is lost, the idle consumer expires."""
+    """Delete a JetStream consumer without waiting for the reply. If the request is lost, the consumer expires."""
     if connection.connected:
         with contextlib.suppress(RequestError):
             await connection.publish(f"{API}.CONSUMER.DELETE.{stream}.{consumer}", reply=connection.new_inbox())
 
 
 class Reads:
-    """Reads under way. What was asked of a leader that died, or while there was none, is never answered."""
+    """Tracks pending reads of the event log, so that they can be aborted when the broker that serves them fails."""
 
     def __init__(self) -> None:
         self._open: set[asyncio.Timeout] = set()
 
     @contextlib.asynccontextmanager
     async def one(self) -> AsyncIterator[None]:
-        """The block ends with RequestError when it is interrupted."""
+        """A context manager for one read of the event log, which raises `RequestError` if `interrupt` is called."""
         limit = asyncio.timeout(None)
         try:
             async with limit:
                 self._open.add(limit)
                 yield
         except TimeoutError:
-            raise RequestError("the log has another leader", "lost") from None
+            raise RequestError("the event log's leader changed", "lost") from None
         finally:
             self._open.discard(limit)
 
     def interrupt(self) -> None:
-        """End them all, so that they are begun again."""
+        """Abort all pending reads of the event log, so that their callers retry them."""
         while self._open:
             self._open.pop().reschedule(0)
 
 
-def confined(connection: Connection) -> bool:
-    """True if it may read by consumers only, whose one filter names its job, and may not change the stream."""
+def is_restricted(connection: Connection) -> bool:
+    """Return whether the connection's credentials limit it to the events of one job, unlike those of a service."""
     return connection.login is not None and connection.login.role != "service"
 
 
-def _as_one(filters: Sequence[str], sink: Callable[[Stored], None]) -> tuple[str, Callable[[Stored], None]]:
-    """A filter that covers several of one job, and a sink that drops the rest: the broker can check only one."""
+def _merge_filters(filters: Sequence[str], sink: Callable[[Stored], None]) -> tuple[str, Callable[[Stored], None]]:
+    """Combine several NATS subject filters of a job into one broader filter, and return it with a wrapped `sink`.
+
+    The wrapped `sink` drops messages that match none of the original filters. This is needed because the broker can
+    check permissions only for consumers with a single filter.
+    """
     if len(filters) == 1:
         return filters[0], sink
     root, job, _ = filters[0].split(".", 2)
@@ -164,31 +168,31 @@ def _as_one(filters: Sequence[str], sink: Callable[[Stored], None]) -> tuple[str
     return f"{root if same else '*'}.{job}.>", lambda stored: sink(stored) if wanted.match(stored.subject) else None
 
 
-async def _pushed(connection: Connection, inbox: str, count: int, sink: Callable[[Stored], None]) -> None:
-    """Take so many messages of a push consumer, which begins once we listen.
+async def _receive_pushed(connection: Connection, inbox: str, count: int, sink: Callable[[Stored], None]) -> None:
+    """Receive `count` messages from a JetStream push consumer, and pass each of them to `sink`.
 
-    Who may pull can name the stream itself as the place for the answer, and so store an old event again: a stop, a
-    plan. Of a push consumer the broker refuses that.
+    Clients with per-job credentials may not use pull consumers. They could name a subject of the event log as the reply
+    subject, and so store an old event such as a stop request again. The broker prevents this for push consumers.
     """
-    queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # bounded by the flow control
+    queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # Bounded by JetStream flow control.
     lost = functools.partial(queue.put_nowait, None)
     listener = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
     connection.on_lost.append(lost)
     try:
         got = 0
         while got < count:
-            async with asyncio.timeout(_STALL) if queue.empty() else contextlib.nullcontext():
+            async with asyncio.timeout(_STALL_TIMEOUT) if queue.empty() else contextlib.nullcontext():
                 message = await queue.get()
             if message is not None and message.reply.startswith("$JS.FC."):
                 await connection.publish(message.reply)
-            elif message is None or message.subject == inbox or number_of(message.reply) != got + 1:
-                raise RequestError("reading the log broke off", "lost")
+            elif message is None or message.subject == inbox or parse_ack_number(message.reply) != got + 1:
+                raise RequestError("reading the event log was interrupted", "lost")
             else:
                 got += 1
-                seq, at = place_of(message.reply)
+                seq, at = parse_ack_position(message.reply)
                 sink(Stored(message.subject, seq, message.headers or {}, message.data, time=at))
     except TimeoutError:
-        raise RequestError(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
+        raise RequestError(f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late") from None
     finally:
         connection.on_lost.remove(lost)
         await listener.stop()
@@ -204,13 +208,13 @@ async def _pull(connection: Connection, consumer: str, count: int, sink: Callabl
         woken.set()
         headers = message.headers or {}
         if "Status" in headers:
-            # 404: no more there; 409: the next one would not fit into the bytes of this pull. The end of a pull
-            # that had all its messages may be told late ("409 Batch Completed"), when the next one runs already.
+            # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit. The status of an
+            # earlier pull ("409 Batch Completed") can arrive late and must be ignored.
             if message.subject == f"{inbox}.{number}":
                 status = f"{headers['Status']} {headers.get('Description', '')}"
             return
         got += 1
-        seq, at = place_of(message.reply)
+        seq, at = parse_ack_position(message.reply)
         sink(Stored(message.subject, seq, headers, message.data, time=at))
 
     def on_lost() -> None:
@@ -229,16 +233,18 @@ async def _pull(connection: Connection, consumer: str, count: int, sink: Callabl
             while got < batch and not status:
                 woken.clear()
                 if lost:
-                    raise RequestError("the connection broke while reading the log", "lost")
+                    raise RequestError("the connection was lost while reading the event log", "lost")
                 try:
-                    async with asyncio.timeout(_STALL):
+                    async with asyncio.timeout(_STALL_TIMEOUT):
                         await woken.wait()
                 except TimeoutError:
-                    raise RequestError(f"the broker stalled for {_STALL:g} s while reading the log", "late") from None
+                    raise RequestError(
+                        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late"
+                    ) from None
             if got == 0:
                 if status.startswith("404"):
-                    return  # less there than was counted: somebody removed messages by hand
-                raise RequestError(f"reading the log ended: {status}", "lost")
+                    return  # Fewer messages than expected, because some were deleted manually.
+                raise RequestError(f"reading the event log failed with status {status}", "lost")
             count -= got
     finally:
         connection.on_lost.remove(on_lost)

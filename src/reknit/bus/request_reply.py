@@ -1,4 +1,4 @@
-"""Questions to services and their answers: core NATS, outside the log."""
+"""Request-reply between clients and services over core NATS. Requests are not stored in the event log."""
 
 from __future__ import annotations
 
@@ -16,96 +16,103 @@ from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
 from .connection import Connection, RequestError
 
-_FAILED = "reknit-error"  # header of an answer that is an error text
-_AGAIN = 0.05  # seconds between two questions to a service that is not there yet
+_ERROR_HEADER = "reknit-error"  # Reply header that carries the handler's error message.
+_RETRY_INTERVAL = 0.05  # Seconds between retries while the service has no responders.
 
 _log = log.get("bus")
 
 
 @dataclasses.dataclass(slots=True)
 class Served:
-    """How often a kind of question was answered."""
+    """Request statistics for one endpoint of a service."""
 
     service: str
-    verb: str
-    subject: str  # it is asked on
-    questions: int = 0  # answered, the failed ones included
-    failures: int = 0  # of them
-    last_failure: str = ""  # in words
-    seconds: float = 0.0  # that all answers took
+    operation: str
+    subject: str
+    requests: int = 0  # Number of requests handled, including failed ones.
+    failures: int = 0  # Number of requests whose handler raised.
+    last_failure: str = ""  # Error message of the latest failure.
+    seconds: float = 0.0  # Total time spent in the handler.
 
 
 class RequestServer:
-    """Serves questions, each in a task of its own."""
+    """Handles requests to services, each in its own asyncio task."""
 
     def __init__(self, connection: Connection) -> None:
         self.served: list[Served] = []
         self._connection = connection
         self.tasks = Tasks()
 
-    async def serve(self, service: str, verb: str, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Answer questions to a service; see `Bus.serve`."""
-        served = Served(service, verb, service_subject(service, verb))
+    async def serve(self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
+        """Register a handler for an endpoint of a service. See `Bus.serve` for details."""
+        served = Served(service, operation, service_subject(service, operation))
         self.served.append(served)
 
         async def reply_to(message: Msg) -> None:
             headers = None
-            began = time.monotonic()
-            served.questions += 1
+            started = time.monotonic()
+            served.requests += 1
             try:
-                data = await answer(message.data)
-            except Exception as error:  # noqa: BLE001 - told to the asker
-                _log.error("question not answered", service=service, verb=verb, exc_info=error)
+                data = await handler(message.data)
+            except Exception as error:  # noqa: BLE001 - returned to the requester
+                _log.error("request handler failed", service=service, operation=operation, exc_info=error)
                 served.failures += 1
                 served.last_failure = f"{type(error).__name__}: {error}"[:500]
-                data, headers = b"", {_FAILED: served.last_failure}
-            served.seconds += time.monotonic() - began
+                data, headers = b"", {_ERROR_HEADER: served.last_failure}
+            served.seconds += time.monotonic() - started
             try:
                 await self._connection.publish(message.reply, data, headers=headers)
             except ReknitError as error:
-                _log.warning("answer not sent", service=service, verb=verb, reason=str(error))
+                _log.warning("failed to send a reply", service=service, operation=operation, reason=str(error))
 
         def on_message(message: Msg) -> None:
-            if wants_answer(message):
+            if expects_reply(message):
                 self.tasks.start(reply_to(message))
 
-        await self._connection.subscribe(service_subject(service, verb), on_message, queue=service)
+        await self._connection.subscribe(service_subject(service, operation), on_message, queue=service)
 
 
-async def ask_once(connection: Connection, service: str, verb: str, payload: bytes, timeout: float) -> bytes | None:
-    """Ask a service that may not be there; see `Bus.ask`."""
+async def request_once(
+    connection: Connection, service: str, operation: str, payload: bytes, timeout: float
+) -> bytes | None:
+    """Send a request without retrying, and return the reply, or None if the service is not running."""
     try:
-        answer = await connection.request(service_subject(service, verb), payload, timeout=timeout)
+        reply = await connection.request(service_subject(service, operation), payload, timeout=timeout)
     except RequestError as problem:
         if problem.why == "nobody":
             return None
         raise
-    return bytes(answer.data)
+    return bytes(reply.data)
 
 
-async def request(connection: Connection, service: str, verb: str, payload: bytes, timeout: float) -> bytes:
-    """Ask a service; see `Bus.request`."""
+async def request(connection: Connection, service: str, operation: str, payload: bytes, timeout: float) -> bytes:
+    """Send a request to a service and return the reply, retrying until `timeout` if the service is not running."""
     deadline = time.monotonic() + timeout
-    subject = service_subject(service, verb)
+    subject = service_subject(service, operation)
     while True:
         await connection.wait_connected(deadline)
         try:
             left = max(deadline - time.monotonic(), 0.01)
-            answer = await connection.request(subject, payload, timeout=left)
+            reply = await connection.request(subject, payload, timeout=left)
         except RequestError as problem:
-            if problem.why == "late" or time.monotonic() + _AGAIN > deadline:
+            if problem.why == "late" or time.monotonic() + _RETRY_INTERVAL > deadline:
                 raise ControlPlaneUnreachable(
-                    f"the service {service!r} does not answer at {connection.url}: {problem}",
-                    hint=f"is it running? start it with `reknit service {service}`",
+                    f"the service {service!r} is not responding at {connection.url}: {problem}",
+                    hint=f"if the service is not running, start it with `reknit service {service}`",
                 ) from problem
-            await asyncio.sleep(_AGAIN)
+            await asyncio.sleep(_RETRY_INTERVAL)
             continue
-        failed = (answer.headers or {}).get(_FAILED)
+        failed = (reply.headers or {}).get(_ERROR_HEADER)
         if failed:
-            raise ControlPlaneUnreachable(f"the service {service!r} failed to answer {verb!r}: {failed}")
-        return bytes(answer.data)
+            raise ControlPlaneUnreachable(
+                f"the service {service!r} failed to handle the request {operation!r}: {failed}"
+            )
+        return bytes(reply.data)
 
 
-def wants_answer(message: Msg) -> bool:
-    """True if it names an inbox. Any other subject could be one that we may publish to, and the asker may not."""
+def expects_reply(message: Msg) -> bool:
+    """Return whether a NATS message is a request whose reply subject starts with `_INBOX.`.
+
+    Replying to any other subject would let a requester publish with the service's permissions.
+    """
     return message.reply.startswith("_INBOX.")

@@ -1,4 +1,4 @@
-"""What the broker itself tells: connections that end, how it is, and elections among the brokers of a cluster."""
+"""Receives the NATS server's advisories about disconnects and leader elections, and queries its statistics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 from .connection import Connection, connection_id
 from .key_login import KeyLogin
 
-SPREAD = 0.3  # seconds over which the members of a job read the log again after an election
+SPREAD = 0.3  # Seconds over which clients spread their replays of the event log after a leader election.
 _ACCOUNT = "REKNIT"
 _SYSTEM = "$SYS.ACCOUNT.{}.DISCONNECT"
 _ELECTED = f"$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.{STREAM}"
@@ -28,47 +28,47 @@ _log = log.get("bus")
 
 
 class ServerAdvisories:
-    """Listens for one bus."""
+    """Receives the NATS server's notifications about client disconnects and leader elections."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._system: Connection | None = None
 
     async def close(self) -> None:
-        """End the connection to the system account."""
+        """Close the connection to the NATS system account."""
         if self._system is not None:
             await self._system.close()
 
-    async def disconnects(self, end: Endpoint, source: str, callback: Callable[[int, str], None]) -> bool:
-        """Hear when a connection to the broker ends; see `Bus.disconnects`."""
+    async def disconnects(self, endpoint: Endpoint, source: str, callback: Callable[[int, str], None]) -> bool:
+        """Register a callback that receives the ID and name of each client that disconnects from the NATS broker."""
 
         def on_message(message: Msg) -> None:
             try:
-                notice = json.loads(message.data)
-                client, server = notice["client"], str(notice["server"]["id"])
+                advisory = json.loads(message.data)
+                client, server = advisory["client"], str(advisory["server"]["id"])
                 callback(connection_id(server, int(client["id"])), str(client.get("name", "")))
             except (ValueError, KeyError, TypeError) as error:
-                _log.warning("unreadable notice of the broker", subject=message.subject, reason=repr(error))
+                _log.warning("failed to parse a NATS disconnect advisory", subject=message.subject, reason=repr(error))
 
         try:
-            if (system := await self._to_system(end, source)) is None:
+            if (system := await self._system_connection(endpoint, source)) is None:
                 return False
-            await system.subscribe(_SYSTEM.format("*" if end.key else _ACCOUNT), on_message)
+            await system.subscribe(_SYSTEM.format("*" if endpoint.key else _ACCOUNT), on_message)
         except ControlPlaneUnreachable as error:
-            _log.warning("no disconnect notices", reason=str(error))
+            _log.warning("NATS disconnect advisories are unavailable", reason=str(error))
             return False
         return True
 
-    async def statistics(self, end: Endpoint, source: str, within: float) -> list[dict[str, Any]]:
-        """Ask all brokers how they are; see `Bus.brokers`."""
+    async def statistics(self, endpoint: Endpoint, source: str, within: float) -> list[dict[str, Any]]:
+        """Return the NATS server statistics of every broker that replies in `within` seconds."""
         found: list[dict[str, Any]] = []
 
         def on_message(message: Msg) -> None:
             with contextlib.suppress(ValueError, KeyError, TypeError):
-                said = json.loads(message.data)
-                found.append({"name": str(said["server"]["name"]), **said["statsz"]})
+                reply = json.loads(message.data)
+                found.append({"name": str(reply["server"]["name"]), **reply["statsz"]})
 
-        if (system := await self._to_system(end, source)) is None:
+        if (system := await self._system_connection(endpoint, source)) is None:
             return []
         inbox = system.new_inbox()
         listener = await system.subscribe(inbox, on_message)
@@ -79,30 +79,37 @@ class ServerAdvisories:
             await listener.stop()
         return found
 
-    async def _to_system(self, end: Endpoint, source: str) -> Connection | None:
-        """The connection to the system account; None if there is no way into it."""
-        if self._system is None and (end.system_user or end.key):
-            login = KeyLogin(end.acting_as("system", "*")) if end.key else None
+    async def _system_connection(self, endpoint: Endpoint, source: str) -> Connection | None:
+        """Return the connection to the NATS system account, or None if the endpoint has no credentials for it."""
+        if self._system is None and (endpoint.system_user or endpoint.key):
+            login = KeyLogin(endpoint.acting_as("system", "*")) if endpoint.key else None
             self._system = await Connection.open(
-                end.url, end.system_user, end.system_password, name=f"{source}-system", timeout=5.0, login=login
+                endpoint.url,
+                endpoint.system_user,
+                endpoint.system_password,
+                name=f"{source}-system",
+                timeout=5.0,
+                login=login,
             )
         return self._system
 
     async def elections(self, at_once: Callable[[], None], soon: Callable[[], None]) -> None:
-        """Hear when the brokers of a cluster have elected another leader of the log.
+        """Register callbacks for when the NATS cluster elects a new leader for the event log.
 
-        The leader republishes what was stored. One that dies between the two leaves an event that is stored and was
-        told to nobody, and whoever is connected to another broker notices nothing of it: the log is to be read again.
+        `at_once` is called immediately after an election, and `soon` after a random delay.
+
+        A leader that fails between storing and forwarding an event leaves that event undelivered. Clients of other
+        brokers see no disconnect, so they must reread the event log after each election.
         """
         if not self._connection.clustered:
             return
 
         def on_message(_message: Msg) -> None:
             at_once()
-            # not all members of a large job in the same moment
+            # The jitter keeps the clients of a large job from all replaying at once.
             asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), soon)
 
         try:
             await self._connection.subscribe(_ELECTED, on_message)
         except Unauthorized as error:
-            _log.warning("elections among the brokers are not heard", reason=str(error))
+            _log.warning("failed to subscribe to leader elections of the event log", reason=str(error))

@@ -1,1 +1,1 @@
-"""What a checkpoint is on disk, which one is the newest, and which may go. Needs no torch."""
+"""Checkpoint manifests, storage, lookup and retention. Only the `formats` subpackage imports torch."""

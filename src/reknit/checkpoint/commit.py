@@ -1,4 +1,4 @@
-"""Commits a checkpoint by writing its manifest. The checkpoint service and workers that save without it use this."""
+"""Commits a checkpoint by writing its manifest, on behalf of the checkpoint service or a worker."""
 
 from __future__ import annotations
 
@@ -22,19 +22,22 @@ from .manifest import (
     write_manifest,
 )
 from .object_store import ObjectPath
-from .storage import Folder, claim
+from .storage import StoragePath, claim
 
 
-def commit(root: Folder, draft: Manifest) -> Manifest:
-    """Write the manifest of a checkpoint whose files are durable; what exists already is returned as it is.
+def commit(root: StoragePath, draft: Manifest) -> Manifest:
+    """Commit a checkpoint whose files are durable by writing its manifest, and return the manifest.
 
-    A CheckpointError names a file that is not here with its size.
+    If the checkpoint is already committed, its existing manifest is returned.
+
+    Raises:
+        CheckpointError: If a file is missing or has the wrong size.
     """
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():
-        with contextlib.suppress(CheckpointError):  # a damaged one is written anew
+        with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
             return make_durable(path, read_manifest(path))
-    _look_for(path, draft)
+    _check_files(path, draft)
     committed = [item.manifest for item in list_manifests(root, draft.job) if item.manifest is not None]
     _check_order(draft, committed)
     number = max((other.number for other in committed), default=0) + 1
@@ -42,17 +45,20 @@ def commit(root: Folder, draft: Manifest) -> Manifest:
     if isinstance(path, ObjectPath):
         number = claim(path.parent, path.name, manifest.number)
         (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
-        return make_durable(path, read_manifest(path))  # another service of the same job may have been faster
+        return make_durable(path, read_manifest(path))  # Another service instance may have committed it first.
     assert isinstance(path, Path)
     try:
         write_manifest(path, manifest)
     except FileNotFoundError:
-        manifest = read_manifest(path)  # another service of the same job was faster, and tidied
+        manifest = read_manifest(path)  # Another service instance committed it and removed our temporary file.
     return make_durable(path, manifest)
 
 
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
-    """Reject a checkpoint that was overtaken during a broker outage, because the last commit counts as the latest."""
+    """Raise `CheckpointError` if a broker outage delayed a checkpoint until after a newer one was committed.
+
+    Otherwise, a run would resume from the older checkpoint, because it was committed last.
+    """
     for other in committed:
         offline = is_offline_checkpoint(draft.checkpoint) or is_offline_checkpoint(other.checkpoint)
         if offline and other.run == draft.run and (other.generation, other.step) > (draft.generation, draft.step):
@@ -62,9 +68,12 @@ def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
             )
 
 
-def _look_for(path: Folder, draft: Manifest) -> None:
-    """See that all files of a checkpoint are there; of a store that is one question, but for what it lists late."""
-    listed: dict[str, Folder] = {}
+def _check_files(path: StoragePath, draft: Manifest) -> None:
+    """Check that all files of a checkpoint exist with the expected sizes.
+
+    For an object store, this takes one listing, plus one request for each file that the listing omits.
+    """
+    listed: dict[str, StoragePath] = {}
     if not isinstance(path, Path):
         with contextlib.suppress(FileNotFoundError):
             listed = {file.name: file for file in path.iterdir()}
@@ -73,18 +82,20 @@ def _look_for(path: Folder, draft: Manifest) -> None:
             size = listed.get(stored.file, path / stored.file).stat().st_size
         except OSError as error:
             raise CheckpointError(
-                f"{stored.file}, which {stored.worker} wrote, is not in {path} here: {error.strerror}",
+                f"{stored.file}, written by {stored.worker}, is not visible in {path} on this machine: "
+                f"{error.strerror}",
                 hint="all nodes and the checkpoint service must see the same checkpoint directory",
             ) from error
         if size != stored.bytes:
-            raise CheckpointError(f"{path / stored.file} has {size} bytes, {stored.worker} wrote {stored.bytes}")
+            raise CheckpointError(f"{path / stored.file} has {size} bytes, but {stored.worker} wrote {stored.bytes}")
 
 
-def make_durable(path: Folder, manifest: Manifest) -> Manifest:
-    """Make a manifest's name as durable as its bytes, and tidy up.
+def make_durable(path: StoragePath, manifest: Manifest) -> Manifest:
+    """Fsync the directories that contain a manifest, and remove leftover files from the checkpoint.
 
-    Whoever made the file or a folder above it may have been killed before its name was. Only after this a checkpoint
-    counts, and another one may go: else a power cut could leave neither. A store has what it has said to have.
+    The process that created the manifest or a parent directory may have been killed before it synced the directory
+    entry. Older checkpoints may be deleted only after this call, or a power failure could lose both. Object stores need
+    no sync.
     """
     if isinstance(path, Path):
         for directory in (path, path.parent, path.parent.parent):

@@ -1,6 +1,7 @@
-"""A checkpoint leaves disk or store: files go one by one, by the names that a manifest gives or that workers write.
+"""Deletes checkpoints from a disk or an object store.
 
-A directory that then still holds something else stays.
+Only files that the manifest lists or that match reknit's naming scheme are deleted. A directory that contains other
+files is kept.
 """
 
 from __future__ import annotations
@@ -12,17 +13,17 @@ from reknit.runtime.atomic_file import TEMP_SUFFIX, sync_directory
 from reknit.runtime.errors import CheckpointError
 
 from .manifest import MANIFEST, PIN, is_checkpoint_file, read_manifest
-from .storage import Folder
+from .storage import StoragePath
 
 
-def delete(path: Folder) -> None:
-    """Delete a committed checkpoint: the manifest first, so that no half of it counts; then what it named."""
+def delete(path: StoragePath) -> None:
+    """Delete a committed checkpoint, starting with its manifest so that a partial deletion is never loaded."""
     try:
         files = [stored.file for stored in read_manifest(path).files]
     except CheckpointError:
         if not (path / MANIFEST).exists():
-            raise  # somebody else was faster
-        files = []  # it is damaged: what is left is known by its names
+            raise  # Another process deleted the checkpoint first.
+        files = []  # The manifest is damaged, so the files are identified by their names below.
     (path / MANIFEST).unlink(missing_ok=True)
     if isinstance(path, Path):
         sync_directory(path)
@@ -32,24 +33,26 @@ def delete(path: Folder) -> None:
     remove_directory(path)
 
 
-def tidy(path: Folder, keep: set[str] | frozenset[str]) -> None:
-    """Remove files of workers that are not in `keep`: half-written ones, and those written twice."""
+def tidy(path: StoragePath, keep: set[str] | frozenset[str]) -> None:
+    """Remove a checkpoint's temporary files, and its chunk and index files that are not in `keep`."""
     try:
         files = list(path.iterdir())
     except FileNotFoundError:
-        return  # another service of the same job was faster
+        return  # Another service instance deleted the directory first.
     for file in files:
         name = file.name
         stem = name.removeprefix(".").removesuffix(TEMP_SUFFIX).rpartition(".")[0]
-        half = name.startswith(".") and name.endswith(TEMP_SUFFIX) and (is_checkpoint_file(stem) or stem == MANIFEST)
-        if half or (is_checkpoint_file(name) and name not in keep):
+        temporary = (
+            name.startswith(".") and name.endswith(TEMP_SUFFIX) and (is_checkpoint_file(stem) or stem == MANIFEST)
+        )
+        if temporary or (is_checkpoint_file(name) and name not in keep):
             file.unlink(missing_ok=True)
 
 
-def remove_directory(path: Folder) -> None:
-    """Remove a checkpoint's directory if nothing is left in it."""
+def remove_directory(path: StoragePath) -> None:
+    """Remove a checkpoint's directory if it is empty."""
     if not isinstance(path, Path):
-        return  # a folder in a store is gone with what was in it
-    with contextlib.suppress(OSError):  # something else is in it: not ours to delete
+        return  # In an object store, a directory disappears with its last object.
+    with contextlib.suppress(OSError):  # The directory contains files that reknit did not write.
         path.rmdir()
         sync_directory(path.parent)

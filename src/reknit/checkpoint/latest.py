@@ -1,4 +1,4 @@
-"""The newest checkpoint that can be used: of the run itself or of the line that it was resumed from, of no other."""
+"""Finds the latest usable checkpoint of a run, or of the earlier runs from which it resumes."""
 
 from __future__ import annotations
 
@@ -16,31 +16,36 @@ T = TypeVar("T")
 
 
 def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False, after: str = "") -> list[Listed]:
-    """Return the checkpoints that a run may begin from, the newest first, unreadable ones last.
+    """Return the checkpoints that a run may start from, latest first and unreadable ones last.
 
-    Without a `run` it is a new one, that resumes. With `resume` those of the line that it was resumed from count too:
-    `after` is the newest run of that line, by default that of the newest checkpoint.
+    A run's own checkpoints always precede those of the runs that it was resumed from. An earlier run may still be
+    training under another launcher, and its later checkpoints must not replace this run's progress.
 
-    A run's checkpoints precede those of the runs that it was resumed from, whenever they were committed. An earlier run
-    may still be training under another launcher, and its later checkpoints must not replace this run's progress.
+    Args:
+        listed: All checkpoints of the job.
+        run: The ID of the run, or an empty string for a new run that resumes an earlier one.
+        resume: Whether to include the checkpoints of the run `after` and of the runs that it was resumed from.
+        after: The ID of the run to resume. Default: the run that wrote the latest checkpoint.
     """
     known = [item for item in listed if not item.foreign]
     manifests = [item.manifest for item in known if item.manifest is not None]
     written = {manifest.run for manifest in manifests}
-    runs, strangers = frozenset({run}), False
+    runs, include_unknown = frozenset({run}), False
     if resume or not run:
-        # what cannot be read, of a run of which nothing can be, may be newer than all: it is named, not passed over
-        strangers = not after
+        # A run whose manifests are all unreadable may be the latest. Include it, so that the problem is reported.
+        include_unknown = not after
         after = after or (manifests[0].run if manifests else run)
         runs = ancestry(manifests, run) | ancestry(manifests, after)
-    usable = [item for item in known if (of := run_of_listed(item)) in runs or (strangers and of not in written)]
-    depth = {one: len(ancestry(manifests, one)) for one in runs}
+    usable = [
+        item for item in known if (owner := run_of_listed(item)) in runs or (include_unknown and owner not in written)
+    ]
+    depth = {run_id: len(ancestry(manifests, run_id)) for run_id in runs}
     return sorted(
-        usable, key=lambda item: (item.manifest is None, (of := run_of_listed(item)) != run, -depth.get(of, 0))
+        usable, key=lambda item: (item.manifest is None, (owner := run_of_listed(item)) != run, -depth.get(owner, 0))
     )
 
 
-def newest(
+def read_latest(
     checkpoint_dir: Path | str,
     job: str,
     read: Callable[[Path], T],
@@ -49,37 +54,40 @@ def newest(
     resume: bool = False,
     after: str = "",
 ) -> tuple[T | None, tuple[str, ...]]:
-    """Return what `read` makes of the newest checkpoint that it does not reject, and why newer ones were skipped.
+    """Load a job's latest usable checkpoint with the function `read`, falling back to older checkpoints on errors.
 
-    `read` gets a folder on this machine: what lies in an object store is fetched.
+    `read` receives a local directory. Checkpoints in an object store are downloaded first.
+
+    Returns:
+        The result of `read` (None if there are no checkpoints), and the reasons why newer checkpoints were skipped.
 
     Raises:
-        CheckpointError: there are checkpoints, and all are bad: never a silent start from zero, nor from those of
-            another line. Or the run resumes `after`, and no checkpoint is left.
-        StoreUnreachable: what lies in the object store is not known, or cannot be had now.
+        CheckpointError: If checkpoints exist but none is usable, so that a run never silently starts from scratch. Also
+            raised if the run `after` is to be resumed but has no checkpoint.
+        StoreUnreachable: If the object store cannot be listed or read.
     """
     listed = candidates(list_checkpoints(checkpoint_dir, job), run=run, resume=resume, after=after)
-    skipped = [item.problem for item in listed if item.problem]  # whether they are newer, only they could tell
-    spoilt = [item for item in listed if item.manifest is not None and not item.manifest.finite]
-    if sound := [item for item in listed if item not in spoilt and not item.problem]:
-        # what is full of NaN trains nothing any more: it is only begun from if there is nothing else
-        newer = [item for item in spoilt if listed.index(item) < listed.index(sound[0])]
-        skipped += [f"{item.path.name}: weights in it are NaN or Inf" for item in newer]
-        listed = sound + spoilt
+    skipped = [item.problem for item in listed if item.problem]  # Their age is unknown, so report them all.
+    non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
+    if valid := [item for item in listed if item not in non_finite and not item.problem]:
+        # A checkpoint with NaN or Inf weights is used only as a last resort.
+        newer = [item for item in non_finite if listed.index(item) < listed.index(valid[0])]
+        skipped += [f"{item.path.name}: the weights contain NaN or Inf" for item in newer]
+        listed = valid + non_finite
     for item in listed:
         if item.problem:
             continue
         try:
             return read(fetch(item.path)), tuple(skipped)
         except StoreUnreachable:
-            raise  # it is not damaged, only out of reach: an older one would be the wrong one
+            raise  # The checkpoint is not damaged, so falling back to an older one would be wrong.
         except ReknitError as error:
             skipped.append(str(error))
     if skipped:
         raise CheckpointError(
-            f"no checkpoint of job {job} can be used: " + "; ".join(skipped),
-            hint="mend or remove the damaged checkpoints, resume another run with --resume RUN, "
-            "or start under another job name",
+            f"job {job} has no usable checkpoint: " + "; ".join(skipped),
+            hint="repair or remove the damaged checkpoints, resume another run with --resume RUN, or use a different "
+            "job name",
         )
     if resume and after:
         raise CheckpointError(
@@ -91,7 +99,7 @@ def newest(
 
 
 def run_of_listed(listed: Listed) -> str:
-    """The run that took it; where the manifest cannot be read, its id tells (`checkpoint_id`)."""
+    """Return the run that wrote a checkpoint, using the directory name if the manifest is unreadable."""
     if listed.manifest is not None and not listed.problem:
         return listed.manifest.run
     parsed = parse_directory(listed.path.name)

@@ -1,8 +1,8 @@
-"""Which checkpoints belong together: a line is a run and those that it was resumed from. Pure: it sees manifests only.
+"""Groups checkpoints into lineages. A lineage is a run together with the runs that it was resumed from.
 
-A job of one name may have been begun anew: then its checkpoints are of several lines, and the one that was written last
-need not be the one that is meant. So a line is chosen once, when the run is submitted; it stands in the submission, and
-what belongs to another line is never used in its place.
+A job that was restarted from scratch has several lineages, and the last one written is not necessarily the one to
+resume. The lineage is therefore chosen once and recorded in the job submission. Checkpoints of other lineages are never
+used in its place.
 """
 
 from __future__ import annotations
@@ -16,73 +16,79 @@ from .manifest import Manifest, run_of
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Line:
-    """A run from which no other was resumed, with those that it goes back to."""
+class Lineage:
+    """A sequence of training runs in which each run resumed from a checkpoint of the previous one."""
 
-    run: str  # the newest run of the line
-    newest: Manifest  # the checkpoint of it that was committed last: where the line stands
-    runs: frozenset[str]  # ids of all its runs
+    run: str  # The last run of the lineage.
+    latest: Manifest  # The last committed checkpoint of that run.
+    runs: frozenset[str]  # IDs of all runs in the lineage.
 
     @property
     def position(self) -> tuple[int, int]:
-        """Epoch and step that it has come to."""
-        return self.newest.epoch, self.newest.step
+        """The epoch and step of the latest checkpoint in this sequence of resumed runs."""
+        return self.latest.epoch, self.latest.step
 
     def __str__(self) -> str:
-        """Say where it stands."""
-        return f"run {self.run} at step {self.newest.step}"
+        """Return a description such as `run <ID> at step 120` for the latest checkpoint."""
+        return f"run {self.run} at step {self.latest.step}"
 
 
 def ancestry(manifests: Iterable[Manifest], run: str) -> frozenset[str]:
-    """Return the run and all runs that it goes back to, as far as manifests tell; a parent may be deleted by now."""
-    before: dict[str, set[str]] = {}
+    """Return the IDs of a run and of all earlier runs that it was resumed from, according to the given manifests."""
+    parents: dict[str, set[str]] = {}
     for manifest in manifests:
         if manifest.parent:
-            before.setdefault(manifest.run, set()).add(run_of(manifest.parent))
-    found, more = {run}, [run]
-    while more:
-        new = before.get(more.pop(), set()) - found
+            parents.setdefault(manifest.run, set()).add(run_of(manifest.parent))
+    found, pending = {run}, [run]
+    while pending:
+        new = parents.get(pending.pop(), set()) - found
         found |= new
-        more += new
+        pending += new
     return frozenset(found)
 
 
-def lines(manifests: Sequence[Manifest]) -> list[Line]:
-    """Return every line, that of the newest checkpoint first."""
-    newest: dict[str, Manifest] = {}
+def lines(manifests: Sequence[Manifest]) -> list[Lineage]:
+    """Group a job's checkpoints into lineages (sequences of resumed runs), most recently saved first."""
+    latest: dict[str, Manifest] = {}
     for manifest in sorted(manifests, key=lambda m: m.number):
-        newest[manifest.run] = manifest
-    found = [Line(run, manifest, ancestry(manifests, run)) for run, manifest in newest.items()]
-    heads = [line for line in found if not any(line.run in other.runs for other in found if other.run != line.run)]
-    return sorted(heads, key=lambda line: -line.newest.number)
+        latest[manifest.run] = manifest
+    found = [Lineage(run, manifest, ancestry(manifests, run)) for run, manifest in latest.items()]
+    heads = [
+        lineage
+        for lineage in found
+        if not any(lineage.run in other.runs for other in found if other.run != lineage.run)
+    ]
+    return sorted(heads, key=lambda lineage: -lineage.latest.number)
 
 
-def chosen(job: str, manifests: Sequence[Manifest], asked: str) -> Line | None:
-    """Return the line that a new run is resumed from, None if there is no checkpoint.
+def chosen(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage | None:
+    """Return the checkpoint lineage (sequence of resumed runs) to resume from, or None if there are no checkpoints.
+
+    The lineage ends with the run `requested`, or by default with the run that saved the latest checkpoint.
 
     Raises:
-        UsageError: there is no checkpoint of the run that was named; or none was named, and another line has come
-            further than the newest one, so that it is open which is meant.
+        UsageError: If the requested run has no checkpoint. Also raised if no run was requested and an older lineage has
+            trained further than the latest one.
     """
     found = lines(manifests)
-    if asked:
-        return _asked(job, manifests, asked)
+    if requested:
+        return _lineage_of(job, manifests, requested)
     if not found:
         return None
-    newest, *others = found
-    further = [line for line in others if line.position > newest.position]
+    latest, *others = found
+    further = [lineage for lineage in others if lineage.position > latest.position]
     if further:
-        said = "; ".join(str(line) for line in (newest, *further))
+        choices = "; ".join(str(lineage) for lineage in (latest, *further))
         raise UsageError(
             f"--resume latest is ambiguous for job {job!r}: an earlier run has trained further than the latest run",
-            hint=f"name it with --resume RUN: {said}",
+            hint=f"select a run with --resume RUN: {choices}",
         )
-    return newest
+    return latest
 
 
-def _asked(job: str, manifests: Sequence[Manifest], asked: str) -> Line:
-    own = [manifest for manifest in manifests if manifest.run == asked]
+def _lineage_of(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage:
+    own = [manifest for manifest in manifests if manifest.run == requested]
     if not own:
-        known = "; ".join(str(line) for line in lines(manifests)) or "no run has one"
-        raise UsageError(f"job {job!r} has no checkpoint of run {asked!r}", hint=f"runs with checkpoints: {known}")
-    return Line(asked, max(own, key=lambda m: m.number), ancestry(manifests, asked))
+        known = "; ".join(str(lineage) for lineage in lines(manifests)) or "none"
+        raise UsageError(f"job {job!r} has no checkpoint of run {requested!r}", hint=f"runs with checkpoints: {known}")
+    return Lineage(requested, max(own, key=lambda m: m.number), ancestry(manifests, requested))

@@ -1,12 +1,12 @@
-"""What a machine has of the checkpoints in an object store: files are written here first, and kept for a while.
+"""The local cache for checkpoints in an object store. Files are written here first and then uploaded.
 
-    <home>/copies/<address>/<job>/step-00000120-<id>/
-        …                 as in any folder of checkpoints; those that other nodes have written are here once it was used
-        not-uploaded      all files are here, and the store does not have the checkpoint yet
-    <home>/copies/<address>/<job>/newest      the highest number that was seen in the store
+    <state directory>/copies/<address>/<job>/step-00000120-<id>/
+        …                 the checkpoint's files; those written by other nodes are downloaded on first use
+        not-uploaded      marks a checkpoint that is complete locally but is not in the store yet
+    <state directory>/copies/<address>/<job>/newest      the highest checkpoint number seen in the store
 
-So a run whose store is away when all is lost goes on from what this machine has. What a store has is the truth; what
-only one machine has counts on that machine alone, and only while the store has nothing of a later world of that run.
+The cache lets a run resume from a checkpoint that was never uploaded. The store is authoritative: a local-only
+checkpoint is used only on this machine, and only if the store has no checkpoint from a later generation of that run.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ from .manifest import (
     run_of,
     write_manifest,
 )
-from .object_store import PATIENCE, folder_at
-from .storage import Folder, is_address
+from .object_store import RETRY_TIMEOUT, storage_path
+from .storage import StoragePath, is_address
 
 NOT_UPLOADED = "not-uploaded"
-NEWEST = "newest"
-PRIVATE = 0o700  # as a job's folder in the home
-AT_ONCE = 4  # files on their way from or to a store at a time
+HIGHEST_NUMBER_FILE = "newest"
+PRIVATE = 0o700  # The same permissions as a job's directory in the state directory.
+CONCURRENT_TRANSFERS = 4  # Maximum number of concurrent uploads or downloads.
 
 
-def folder_here(checkpoint_dir: Path | str) -> Path:
-    """Return where this machine writes checkpoints first: the folder itself, or one of its own for an address."""
+def local_directory(checkpoint_dir: Path | str) -> Path:
+    """Return the local directory to write checkpoints to: `checkpoint_dir` itself, or the cache for a store URL."""
     text = str(checkpoint_dir)
     if not is_address(text):
         return Path(text)
@@ -61,25 +61,30 @@ def folder_here(checkpoint_dir: Path | str) -> Path:
     return Home.at(os.environ.get("REKNIT_HOME", "")).root / "copies" / name
 
 
-def list_checkpoints(checkpoint_dir: Path | str, job: str, *, patience: float = PATIENCE) -> list[Listed]:
-    """List a job's committed checkpoints wherever they lie, newest first; and those that only this machine has.
+def list_checkpoints(checkpoint_dir: Path | str, job: str, *, timeout: float = RETRY_TIMEOUT) -> list[Listed]:
+    """List a job's committed checkpoints, latest first, including those that have not been uploaded yet.
 
     Raises:
-        CheckpointError: the folder cannot be read.
-        StoreUnreachable: the object store cannot.
+        CheckpointError: If the directory cannot be read.
+        StoreUnreachable: If the object store cannot be read.
     """
-    folder = folder_at(str(checkpoint_dir), patience=patience)
-    listed = list_manifests(folder, job)
-    if isinstance(folder, Path):
+    root = storage_path(str(checkpoint_dir), timeout=timeout)
+    listed = list_manifests(root, job)
+    if isinstance(root, Path):
         return listed
-    there = {item.path.name for item in listed}
-    _saw(folder_here(checkpoint_dir) / job, max((one.manifest.number for one in listed if one.manifest), default=0))
-    own = [item for item in list_manifests(folder_here(checkpoint_dir), job) if item.path.name not in there]
-    return sorted([*listed, *(item for item in own if _counts(item, listed))], key=age)
+    stored_names = {item.path.name for item in listed}
+    _record_highest_number(
+        local_directory(checkpoint_dir) / job, max((one.manifest.number for one in listed if one.manifest), default=0)
+    )
+    own = [item for item in list_manifests(local_directory(checkpoint_dir), job) if item.path.name not in stored_names]
+    return sorted([*listed, *(item for item in own if _is_usable_local(item, listed))], key=age)
 
 
-def _counts(own: Listed, listed: list[Listed]) -> bool:
-    """True for a checkpoint that the store has never had, if the run did not go on elsewhere without it."""
+def _is_usable_local(own: Listed, listed: list[Listed]) -> bool:
+    """Return whether a checkpoint in the local cache was never uploaded and can still be used to resume.
+
+    It cannot be used if the same run has uploaded a checkpoint after a later change of its workers.
+    """
     if own.manifest is None or not (own.path / NOT_UPLOADED).exists():
         return False
     run, generation = own.manifest.run, own.manifest.generation
@@ -87,111 +92,112 @@ def _counts(own: Listed, listed: list[Listed]) -> bool:
     return not any(manifest.run == run and manifest.generation > generation for manifest in later)
 
 
-def fetch(path: Folder) -> Path:
-    """Return a checkpoint's directory on this machine, with all its files: those missing here are fetched and checked.
+def fetch(path: StoragePath) -> Path:
+    """Return a local directory with all files of a checkpoint, downloading and verifying any that are missing.
 
     Args:
-        path: the checkpoint's directory, as `Listed.path` names it; one on disk is returned as it is.
+        path: The checkpoint's directory, as in `Listed.path`. A local path is returned unchanged.
 
     Raises:
-        CheckpointError: names the first file that is missing or damaged in the store.
-        StoreUnreachable: the store does not answer, or there is no room here.
+        CheckpointError: If a file in the store is missing or damaged.
+        StoreUnreachable: If the store does not respond or the local cache cannot be written.
     """
     if isinstance(path, Path):
         return path
     manifest = read_manifest(path)
-    here = folder_here(str(path.parent.parent)) / path.parent.name / path.name
+    local = local_directory(str(path.parent.parent)) / path.parent.name / path.name
     try:
-        make_directory(here, PRIVATE)
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            list(pool.map(partial(_fetch_file, path, here), manifest.files))
-        write_manifest(here, manifest)
-        (here / NOT_UPLOADED).unlink(missing_ok=True)
+        make_directory(local, PRIVATE)
+        with ThreadPoolExecutor(CONCURRENT_TRANSFERS) as pool:
+            list(pool.map(partial(_fetch_file, path, local), manifest.files))
+        write_manifest(local, manifest)
+        (local / NOT_UPLOADED).unlink(missing_ok=True)
     except OSError as error:
-        raise StoreUnreachable(f"{path} cannot be fetched to {here}: {error.strerror or error}") from error
-    return here
+        raise StoreUnreachable(f"failed to download {path} to {local}: {error.strerror or error}") from error
+    return local
 
 
-def _fetch_file(path: Folder, here: Path, stored: StoredFile) -> None:
+def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:
     try:
-        if hash_file(here / stored.file) == (stored.bytes, stored.hash):
+        if hash_file(local / stored.file) == (stored.bytes, stored.hash):
             return
     except FileNotFoundError:
         pass
     try:
         data = (path / stored.file).read_bytes()
     except FileNotFoundError as error:
-        raise CheckpointError(f"{path.name}/{stored.file} is not in {path.parent.parent}") from error
+        raise CheckpointError(f"{path.name}/{stored.file} is missing from {path.parent.parent}") from error
     check_file(path.name, stored, len(data), xxhash.xxh3_128_hexdigest(data))
-    with DurableFile(here / stored.file) as file:
+    with DurableFile(local / stored.file) as file:
         file.write(data)
 
 
-def note_whole(address: str, draft: Manifest) -> None:
-    """All files of a checkpoint are on some disk, on their way to the store: if all are here, this machine has it.
+def commit_locally(address: str, draft: Manifest) -> None:
+    """Commit a checkpoint in the local cache before it is uploaded, if all its files are on this machine.
 
-    Then it can go on from it, should the store never get it.
+    This lets the run resume from the checkpoint even if the upload to the object store never completes.
     """
-    here = folder_here(address) / draft.job / draft.directory
-    if (here / MANIFEST).exists() or not _whole(here, draft):
+    local = local_directory(address) / draft.job / draft.directory
+    if (local / MANIFEST).exists() or not _is_complete(local, draft):
         return
-    (here / NOT_UPLOADED).touch()
-    # newer than what the store had, by its generation and step; older than what it gets after that
-    write_manifest(here, msgspec.structs.replace(draft, number=_seen(here.parent), created=time.time()))
+    (local / NOT_UPLOADED).touch()
+    # Reuse the store's highest number. The checkpoint then sorts after the stored ones by generation and step, and
+    # before any that the store commits later.
+    write_manifest(local, msgspec.structs.replace(draft, number=_highest_number(local.parent), created=time.time()))
 
 
-def note_uploaded(address: str, manifest: Manifest) -> None:
-    """The store has a checkpoint now: what this machine has of it is a copy like any other."""
-    here = folder_here(address) / manifest.job / manifest.directory
-    _saw(here.parent, manifest.number)
-    if _whole(here, manifest):
-        write_manifest(here, manifest)
-        (here / NOT_UPLOADED).unlink(missing_ok=True)
+def mark_uploaded(address: str, manifest: Manifest) -> None:
+    """Record that a checkpoint is committed in the object store, so its local files are an ordinary cached copy."""
+    local = local_directory(address) / manifest.job / manifest.directory
+    _record_highest_number(local.parent, manifest.number)
+    if _is_complete(local, manifest):
+        write_manifest(local, manifest)
+        (local / NOT_UPLOADED).unlink(missing_ok=True)
 
 
-def _saw(job: Path, number: int) -> None:
-    """Remember the highest number in the store, for a time when it cannot be asked."""
-    if number > _seen(job):
+def _record_highest_number(job: Path, number: int) -> None:
+    """Save the object store's highest checkpoint number to a local file, for use while the store is unreachable."""
+    if number > _highest_number(job):
         with contextlib.suppress(OSError):
             make_directory(job, PRIVATE)
-            with DurableFile(job / NEWEST) as file:
+            with DurableFile(job / HIGHEST_NUMBER_FILE) as file:
                 file.write(str(number).encode())
 
 
-def _seen(job: Path) -> int:
+def _highest_number(job: Path) -> int:
     try:
-        return int((job / NEWEST).read_text())
+        return int((job / HIGHEST_NUMBER_FILE).read_text())
     except (OSError, ValueError):
         return 0
 
 
-def _whole(here: Path, manifest: Manifest) -> bool:
+def _is_complete(local: Path, manifest: Manifest) -> bool:
     try:
-        return all((here / stored.file).stat().st_size == stored.bytes for stored in manifest.files)
+        return all((local / stored.file).stat().st_size == stored.bytes for stored in manifest.files)
     except FileNotFoundError:
         return False
 
 
-def forget_older(job: Path, keep: int) -> None:
-    """Remove all but the newest `keep` copies of a job's checkpoints from this machine.
+def prune_cache(job: Path, keep: int) -> None:
+    """Remove all but the latest `keep` checkpoints of a job from the local cache.
 
-    What the store never got stays until its own run has so many newer ones.
+    A checkpoint that was never uploaded is kept until its own run has `keep` newer ones.
     """
-    of_run: Counter[str] = Counter()
-    with contextlib.suppress(FileNotFoundError):  # another worker of this node is at it
+    per_run: Counter[str] = Counter()
+    with contextlib.suppress(FileNotFoundError):  # Another worker on this node is cleaning up concurrently.
         found = [(path.stat().st_mtime, path) for path in job.iterdir() if parse_directory(path.name)]
-        for place, (_, path) in enumerate(sorted(found, reverse=True)):
+        for position, (_, path) in enumerate(sorted(found, reverse=True)):
             run = run_of((parse_directory(path.name) or (0, ""))[1])
-            of_run[run] += 1
-            if place >= keep and (of_run[run] > keep or not (path / NOT_UPLOADED).exists()):
-                (path / MANIFEST).unlink(missing_ok=True)  # first, so that no half of it counts
+            per_run[run] += 1
+            if position >= keep and (per_run[run] > keep or not (path / NOT_UPLOADED).exists()):
+                (path / MANIFEST).unlink(missing_ok=True)  # First, so that a partial copy is never loaded.
                 shutil.rmtree(path, ignore_errors=True)
 
 
 def where(listed: Listed) -> str:
-    """Say where a checkpoint lies: `disk`, or of an address `uploaded`, `uploaded and here`, or `only here`."""
+    """Return where a checkpoint is stored: `disk`, `uploaded`, `uploaded and cached`, or `local only`."""
     path = listed.path
     if isinstance(path, Path):
-        return "only here" if (path / NOT_UPLOADED).exists() else "disk"
-    copy = folder_here(str(path.parent.parent)) / path.parent.name / path.name / MANIFEST
-    return "uploaded and here" if copy.exists() else "uploaded"
+        return "local only" if (path / NOT_UPLOADED).exists() else "disk"
+    copy = local_directory(str(path.parent.parent)) / path.parent.name / path.name / MANIFEST
+    return "uploaded and cached" if copy.exists() else "uploaded"

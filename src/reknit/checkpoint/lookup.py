@@ -1,4 +1,4 @@
-"""Which checkpoint a person means: `latest`, an id, a step, or a folder."""
+"""Resolves a user's checkpoint reference: `latest`, a checkpoint ID, a step number, or a path."""
 
 from __future__ import annotations
 
@@ -7,111 +7,131 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from reknit.config.home import Home, JobFolder
+from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import some
 
-from .latest import candidates, newest
+from .latest import candidates, read_latest
 from .local_cache import fetch, list_checkpoints
 from .manifest import MANIFEST, Listed, parse_directory
 from .storage import is_address
 
 T = TypeVar("T")
 Place = tuple[str, str]
-"""Folder or address of all jobs' checkpoints, and the job's name."""
+"""The checkpoint root directory or object store URL, and the job name."""
 LATEST = "latest"
-_HINT = "`reknit run --checkpoint-every-seconds 60 …` takes some; a run that ends or is stopped leaves one"
+_HINT = "a run saves a checkpoint when it finishes or is stopped; for periodic ones, pass --checkpoint-every-seconds 60"
 
 
-def find(said: str, read: Callable[[Path], T], job: Callable[[], Place]) -> tuple[T, tuple[str, ...]]:
-    """Return what `read` makes of the checkpoint that is meant, and why newer ones were skipped for `latest`.
+def find(reference: str, read: Callable[[Path], T], job: Callable[[], Place]) -> tuple[T, tuple[str, ...]]:
+    """Find the checkpoint that `reference` names, and load it with the function `read`.
 
     Args:
-        said: `latest`, an id or a step of the job, or a path or address: of a checkpoint, or of a job, whose
-            newest it is.
-        read: gets the checkpoint's folder on this machine; what it rejects is not taken as the newest.
-        job: tells the job, asked only if no path says it.
+        reference: `latest`, a checkpoint ID, a step number, or the path or URL of a checkpoint or a job. A job resolves
+            to its latest checkpoint.
+        read: Receives the checkpoint's local directory. If it rejects the latest checkpoint, the next one is tried.
+        job: Returns the job's checkpoint directory and name. It is called only if `reference` is not a path or URL.
+
+    Returns:
+        The result of `read`, and the reasons why newer checkpoints were skipped.
 
     Raises:
-        UsageError: there is no such checkpoint, or several are meant.
-        CheckpointError: it is damaged.
+        UsageError: If the reference matches no checkpoint or is ambiguous.
+        CheckpointError: If the checkpoint is damaged.
     """
-    at = _where(said, job)
-    if isinstance(at, Path):
-        return read(at), ()
-    if at[1] != LATEST:
-        return read(fetch(_named(*at).path)), ()
-    found, skipped = newest(*at[0], read)
+    target = _parse_reference(reference, job)
+    if isinstance(target, Path):
+        return read(target), ()
+    if target[1] != LATEST:
+        return read(fetch(_find_by_name(*target).path)), ()
+    found, skipped = read_latest(*target[0], read)
     if found is None:
-        raise _none(at[0])
+        raise _no_checkpoint_error(target[0])
     return found, skipped
 
 
-def look(said: str, job: Callable[[], Place]) -> Listed:
-    """Return the same checkpoint as it is listed, where it lies; nothing but its manifest is read.
+def find_listed(reference: str, job: Callable[[], Place]) -> Listed:
+    """Find a checkpoint by its ID, step or path, and return its path and manifest without reading the tensors.
 
     Raises:
-        UsageError: as `find`.
+        UsageError: If the reference matches no checkpoint or is ambiguous.
     """
-    at = _where(said, job)
-    if isinstance(at, Path):
-        beside = list_checkpoints(str(at.parent.parent), at.parent.name)
-        return next((item for item in beside if item.path == at), Listed(at, None, "of no job", foreign=True))
-    if at[1] != LATEST:
-        return _named(*at)
-    sound = [one for one in candidates(list_checkpoints(*at[0])) if one.manifest is not None and one.manifest.finite]
-    if not sound:
-        raise _none(at[0])
-    return sound[0]
+    target = _parse_reference(reference, job)
+    if isinstance(target, Path):
+        siblings = list_checkpoints(str(target.parent.parent), target.parent.name)
+        return next(
+            (item for item in siblings if item.path == target),
+            Listed(target, None, "does not belong to a job", foreign=True),
+        )
+    if target[1] != LATEST:
+        return _find_by_name(*target)
+    valid = [
+        entry
+        for entry in candidates(list_checkpoints(*target[0]))
+        if entry.manifest is not None and entry.manifest.finite
+    ]
+    if not valid:
+        raise _no_checkpoint_error(target[0])
+    return valid[0]
 
 
-def _where(said: str, job: Callable[[], Place]) -> Path | tuple[Place, str]:
-    """A checkpoint's own folder; or the job, and what is said of the checkpoint."""
-    if is_address(said):
-        above, _, name = said.rstrip("/").rpartition("/")
+def _parse_reference(reference: str, job: Callable[[], Place]) -> Path | tuple[Place, str]:
+    """Parse a checkpoint argument from the user, such as a path, a URL, an ID or `latest`.
+
+    Returns either the checkpoint's local directory, or the location of a job and the name to look up among its
+    checkpoints.
+    """
+    if is_address(reference):
+        above, _, name = reference.rstrip("/").rpartition("/")
         if parse_directory(name) is None:
             return (above, name), LATEST
-        above, _, job_there = above.rpartition("/")
-        return (above, job_there), name
-    folder = Path(said).expanduser().absolute()
-    if said != LATEST and not said.isdecimal() and folder.is_dir():
-        return folder if (folder / MANIFEST).exists() else (_job_in(folder), LATEST)
-    if said != LATEST and not said.isdecimal() and folder.is_file():
+        above, _, job_name = above.rpartition("/")
+        return (above, job_name), name
+    directory = Path(reference).expanduser().absolute()
+    if reference != LATEST and not reference.isdecimal() and directory.is_dir():
+        return directory if (directory / MANIFEST).exists() else (_job_in(directory), LATEST)
+    if reference != LATEST and not reference.isdecimal() and directory.is_file():
         raise UsageError(
-            f"{folder} is a file, not a checkpoint", hint="read it with torch.load or safetensors.torch.load_file"
+            f"{directory} is a file, not a checkpoint", hint="read it with torch.load or safetensors.torch.load_file"
         )
-    if "/" in said:
-        raise UsageError(f"there is no folder {folder}", hint="`reknit checkpoints ls` lists those of a job")
-    return job(), said
+    if "/" in reference:
+        raise UsageError(
+            f"no such directory: {directory}", hint="list a job's checkpoints with `reknit checkpoints ls`"
+        )
+    return job(), reference
 
 
-def _named(place: Place, said: str) -> Listed:
-    listed = [item for item in list_checkpoints(*place) if not item.foreign]
+def _find_by_name(location: Place, reference: str) -> Listed:
+    listed = [item for item in list_checkpoints(*location) if not item.foreign]
     names = [parse_directory(item.path.name) or (0, "") for item in listed]
-    found = [item for item, (_, name) in zip(listed, names, strict=True) if said in (name, item.path.name)]
-    found = found or [item for item, (step, _) in zip(listed, names, strict=True) if said == str(step)]
+    found = [item for item, (_, name) in zip(listed, names, strict=True) if reference in (name, item.path.name)]
+    found = found or [item for item, (step, _) in zip(listed, names, strict=True) if reference == str(step)]
     if len(found) != 1:
-        there = [
+        choices = [
             f"{name} (step {step})"
             for item, (step, name) in zip(listed, names, strict=True)
             if item in (found or listed)
         ]
         what = f"{len(found)} checkpoints" if found else "no checkpoint"
-        hint = f"there are: {some(there, 10)}" if there else _HINT
-        raise UsageError(f"job {place[1]} has {what} {said!r} in {place[0]}", hint=hint)
+        hint = f"available checkpoints: {some(choices, 10)}" if choices else _HINT
+        raise UsageError(f"job {location[1]} has {what} matching {reference!r} in {location[0]}", hint=hint)
     return found[0]
 
 
-def _none(place: Place) -> UsageError:
-    return UsageError(f"no checkpoint of job {place[1]} in {place[0]}", hint=_HINT)
+def _no_checkpoint_error(location: Place) -> UsageError:
+    return UsageError(f"no checkpoint of job {location[1]} in {location[0]}", hint=_HINT)
 
 
-def _job_in(folder: Path) -> Place:
-    """The job whose folder this is: in the home, or that of its checkpoints, or what was given as --checkpoint-dir."""
-    known = JobFolder(folder)
-    if known.run_file.is_file():
-        inside = folder / "checkpoints"
+def _job_in(directory: Path) -> Place:
+    """Return the checkpoint root and the job name for a directory that the user passed in place of a checkpoint.
+
+    The directory can be a job's state directory, a job's checkpoint directory, or the value of `--checkpoint-dir`.
+    """
+    known = JobDirectory(directory)
+    # The launcher also stores a run.json next to a job's checkpoints.
+    if known.run_file.is_file() and not _holds_checkpoints(directory):
+        inside = directory / "checkpoints"
         copied = (
             Path(known.checkpoint_dir()) != inside
             and inside.is_dir()
@@ -120,29 +140,32 @@ def _job_in(folder: Path) -> Place:
         if copied and not list_checkpoints(known.checkpoint_dir(), known.name):
             return _job_in(inside)
         return known.checkpoint_dir(), known.name
-    if _holds_checkpoints(folder):
-        listed = list_checkpoints(str(folder.parent), folder.name)
+    if _holds_checkpoints(directory):
+        listed = list_checkpoints(str(directory.parent), directory.name)
         if listed and all(item.foreign for item in listed):
             raise UsageError(
-                f"{folder} holds checkpoints of a job with another name than the folder's",
-                hint=f"give it that job's name, or name one of them: {max(str(item.path) for item in listed)}",
+                f"{directory} contains checkpoints of a job whose name differs from the directory name",
+                hint="rename the directory to the job's name, or pass a checkpoint's path: "
+                f"{max(str(item.path) for item in listed)}",
             )
-        return str(folder.parent), folder.name
-    jobs = [path.name for path in folder.iterdir() if _holds_checkpoints(path)]
+        return str(directory.parent), directory.name
+    jobs = [path.name for path in directory.iterdir() if _holds_checkpoints(path)]
     if len(jobs) == 1:
-        return str(folder), jobs[0]
-    hint = f"name the folder of one job: {some(sorted(jobs), 10)}" if jobs else _HINT
-    raise UsageError(f"{folder} holds {f'checkpoints of {len(jobs)} jobs' if jobs else 'no checkpoint'}", hint=hint)
+        return str(directory), jobs[0]
+    hint = f"pass the directory of one job: {some(sorted(jobs), 10)}" if jobs else _HINT
+    raise UsageError(
+        f"{directory} contains {f'checkpoints of {len(jobs)} jobs' if jobs else 'no checkpoint'}", hint=hint
+    )
 
 
 def _holds_checkpoints(path: Path) -> bool:
-    return path.is_dir() and any(parse_directory(one.name) for one in path.iterdir())
+    return path.is_dir() and any(parse_directory(entry.name) for entry in path.iterdir())
 
 
-def newest_job() -> Place:
-    """The job that was run last on this machine, of those that have a checkpoint."""
+def latest_job() -> Place:
+    """Return the checkpoint directory and name of the most recent job on this machine that has a checkpoint."""
     home = Home.at(resolve({}, os.environ, Path.cwd()).control.home)
     for job in home.jobs():
         if list_checkpoints(job.checkpoint_dir(), job.name):
             return job.checkpoint_dir(), job.name
-    raise CheckpointError(f"no job that was run here has a checkpoint ({home.root})", hint=_HINT)
+    raise CheckpointError(f"no job in the state directory {home.root} has a checkpoint", hint=_HINT)

@@ -1,14 +1,14 @@
-"""What a checkpoint is on disk: a directory whose `manifest.json`, written last, names every file with size and hash.
+"""The checkpoint format: a directory whose `manifest.json`, written last, lists every file with its size and hash.
 
     <checkpoint_dir>/<job>/step-00000120-<id>/
-        chunk-00000-<worker>.safetensors …      the flat bytes, cut (written by the workers)
-        index-<worker>.msgpack                  `tensor_layout.Index` (written by the owner of chunk 0)
-        manifest.json                           {"hash": …, "manifest": …}: from now on the checkpoint exists
-        pinned                                  optional, empty: retention keeps it
+        chunk-00000-<worker>.safetensors …      chunks of the flat state buffer, written by the workers
+        index-<worker>.msgpack                  `tensor_layout.Index`, written by the owner of chunk 0
+        manifest.json                           {"hash": …, "manifest": …}; writing it commits the checkpoint
+        pinned                                  optional empty file that exempts the checkpoint from retention
 
-There is no pointer to "the latest": the newest is found by listing manifests (`latest`). Newest means the highest
-`number`, which counts a job's checkpoints in the order they were committed; not the highest step (a run that fell back
-goes on from a lower one), not the time (clocks differ). Which runs' checkpoints count, `lineage` says.
+There is no pointer to the latest checkpoint. It is found by listing the manifests and taking the highest `number`,
+which counts a job's checkpoints in commit order. The step cannot be used because a run may roll back, and the time
+cannot be used because clocks differ. The `lineage` module determines which runs' checkpoints are eligible.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ import xxhash
 from reknit.events import Part, Terms
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError
-from reknit.sampling.sample_order import known_course
+from reknit.sampling.sample_order import known_schedule
 
-from .storage import Folder, missed
+from .storage import StoragePath, missed
 
 FORMAT = 1
 MANIFEST = "manifest.json"
 PIN = "pinned"
-INDEX_NUMBER = -1  # number of a checkpoint's index file; its chunks count from 0
+INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 _DIRECTORY = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
 _FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)")
 
@@ -40,40 +40,40 @@ _FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safete
 class StoredFile(Part, frozen=True):
     """One file of a checkpoint."""
 
-    number: int  # of the chunk; `INDEX_NUMBER` for the index
-    file: str  # name inside the checkpoint's directory
-    bytes: int  # length of the file
-    hash: str  # xxh3-128 of the whole file, hex
-    worker: str = ""  # who wrote it
+    number: int  # Chunk number, or `INDEX_NUMBER` for the index.
+    file: str  # File name within the checkpoint directory.
+    bytes: int  # File size.
+    hash: str  # Hexadecimal XXH3-128 hash of the file.
+    worker: str = ""  # The worker that wrote the file.
 
 
 class Manifest(Part, frozen=True):
-    """One committed checkpoint.
+    """The metadata of a committed checkpoint, as stored in its `manifest.json`.
 
-    To add a field, declare it with a default, so that older checkpoints still load, and set it in `draft_manifest`.
-    The stored names must never change. To rename an attribute, keep its name with `msgspec.field(name=...)`.
+    To add a field, declare it with a default, so that older checkpoints still load, and set it in `draft_manifest`. The
+    stored names must never change. To rename an attribute, keep its name with `msgspec.field(name=...)`.
     """
 
-    checkpoint: str  # id, unique in the job
-    number: int  # counts the job's checkpoints in this directory, from 1; the order of commitment
-    job: str  # name of the job
-    run: str  # id of the run that took it
-    step: int  # steps committed in this state, so the next step to run
-    index: StoredFile  # the index file
-    chunks: tuple[StoredFile, ...]  # the chunk files, by number
-    epoch: int = 0  # epoch of the next step
-    seed: int = 0  # root of the sample order and of every slot's random numbers
-    terms: Terms | None = None  # what the workers had agreed on, with the numeric contract; None if it was not known
-    generation: int = 0  # of the world that took it
-    chain: int = 0  # result chain after the last committed step
-    parent: str = ""  # id of the checkpoint before it, empty for the first
-    workers: int = 0  # how many held this state, 0: not told
-    bytes: int = 0  # of all files together
-    created: float = 0.0  # wall time, seconds since 1970; for people only
-    finite: bool = True  # False: a weight in it is NaN or Inf
+    checkpoint: str  # Checkpoint ID, unique within the job.
+    number: int  # Position in the commit order of the job's checkpoints, starting at 1.
+    job: str
+    run: str  # ID of the run that wrote the checkpoint.
+    step: int  # Number of committed steps in the saved state, which is also the next step to run.
+    index: StoredFile
+    chunks: tuple[StoredFile, ...]  # The chunk files, ordered by number.
+    epoch: int = 0  # Epoch of the next step.
+    seed: int = 0  # Root seed of the sample order and of each micro-batch's random numbers.
+    terms: Terms | None = None  # The run configuration, including numerics, or None if unknown.
+    generation: int = 0  # The membership generation in which the checkpoint was taken.
+    chain: int = 0  # Rolling hash of the all-reduce results up to the last committed step.
+    parent: str = ""  # ID of the previous checkpoint in the lineage, or empty for the first.
+    workers: int = 0  # Number of workers that held this state, or 0 if unknown.
+    bytes: int = 0  # Total size of all files.
+    created: float = 0.0  # Unix time of the commit. For display only.
+    finite: bool = True  # False if any weight is NaN or Inf.
     measured: Mapping[str, float] = msgspec.field(default_factory=dict)
-    """What `--keep-best` names, as it was measured of this very state."""
-    format: int = FORMAT  # version of this record
+    """The value of the `--keep-best` metric, if this exact state was evaluated."""
+    format: int = FORMAT  # Version of the manifest format.
 
     @property
     def directory(self) -> str:
@@ -82,7 +82,7 @@ class Manifest(Part, frozen=True):
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
-        """The index and all chunks."""
+        """All data files of the checkpoint: the index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
 
@@ -101,13 +101,13 @@ def draft_manifest(
     chain: int = 0,
     measured: Mapping[str, float] | None = None,
 ) -> Manifest:
-    """Return the manifest of a checkpoint that consists of ``files``. Every new manifest is created here.
+    """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
-    The result is a draft: `commit.commit` assigns `number` and `created`. The optional arguments exist only in ring
-    mode. The checkpoint service calls this function from its reducer, so it must stay pure.
+    The fields `number` and `created` are assigned at commit time. The optional arguments are used only in ring mode.
+    This function must have no side effects, because the checkpoint service also calls it while replaying events.
     """
     index, *chunks = sorted(files, key=lambda stored: stored.number)
-    schedule = known_course(terms)
+    schedule = known_schedule(terms)
     return Manifest(
         checkpoint=checkpoint,
         number=0,
@@ -136,30 +136,31 @@ class _Envelope(msgspec.Struct):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listed:
-    """One checkpoint directory."""
+    """An entry in the listing of a job's checkpoints."""
 
-    path: Folder  # the directory
-    manifest: Manifest | None  # what it says, None if it cannot be read
-    problem: str = ""  # why it is not usable, as far as the manifest alone tells; empty if it is
-    foreign: bool = False  # True if it belongs to another job
-    pinned: bool = False  # True if retention must keep it
+    path: StoragePath  # The checkpoint's directory.
+    manifest: Manifest | None  # None if the manifest cannot be read.
+    problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
+    foreign: bool = False  # True if the checkpoint belongs to a different job.
+    pinned: bool = False  # True if the checkpoint is exempt from retention.
 
 
 def checkpoint_id(run: str, number: int) -> str:
-    """Return the id of a run's checkpoint: it begins with the run."""
+    """Return the ID of a run's checkpoint with the given number."""
     return f"{run}-{number}"
 
 
 def last_checkpoint_id(run: str, step: int, generation: int) -> str:
-    """Return the id of the checkpoint that workers take without being asked, when all end with so many steps done.
+    """Return the ID of the final checkpoint, which the workers save when they all stop at `step`.
 
-    A run may come to the same step again after all were lost, in a later generation: that is another checkpoint.
+    The ID includes the generation (the number of the current worker group), because a run can reach the same step again
+    after losing all workers.
     """
     return f"{run}-end{step}g{generation}"
 
 
 def measured_checkpoint_id(run: str, step: int, generation: int) -> str:
-    """Return the id of the checkpoint that workers take without being asked of a state that they have measured."""
+    """Return the ID of the checkpoint that the workers save after an evaluation when `--keep-best` is set."""
     return f"{run}-measured{step}g{generation}"
 
 
@@ -169,12 +170,12 @@ def offline_checkpoint_id(run: str, step: int, generation: int) -> str:
 
 
 def is_offline_checkpoint(checkpoint: str) -> bool:
-    """Return True for IDs from ``offline_checkpoint_id``."""
+    """Return whether a checkpoint ID denotes a checkpoint that was saved while the broker was unreachable."""
     return checkpoint.rpartition("-")[2].startswith("offline")
 
 
 def run_of(checkpoint: str) -> str:
-    """Return the run that took a checkpoint, from the checkpoint's id."""
+    """Extract the run ID from a checkpoint ID."""
     return checkpoint.rpartition("-")[0]
 
 
@@ -184,33 +185,37 @@ def directory_name(step: int, checkpoint: str) -> str:
 
 
 def parse_directory(name: str) -> tuple[int, str] | None:
-    """Return (step, id) of a directory name, None if it is not a checkpoint's."""
+    """Parse a checkpoint directory name into `(step, checkpoint ID)`, or return None if it does not match."""
     match = _DIRECTORY.fullmatch(name)
     return (int(match[1]), match[2]) if match else None
 
 
 def chunk_file(chunk: int, worker: str) -> str:
-    """Return the name of a chunk's file (of the index for `INDEX_NUMBER`); each writer has its own names."""
+    """Return the name of the checkpoint file in which `worker` stores the given chunk of tensor data.
+
+    If `chunk` is `INDEX_NUMBER`, the name of the index file is returned.
+    """
     return f"index-{worker}.msgpack" if chunk == INDEX_NUMBER else f"chunk-{chunk:05d}-{worker}.safetensors"
 
 
 def is_checkpoint_file(name: str) -> bool:
-    """True for names that `chunk_file` makes."""
+    """Return whether `name` is a valid name for a checkpoint's data file or index file."""
     return _FILE.fullmatch(name) is not None
 
 
 def file_numbers(chunks: int) -> range:
-    """Return the numbers of all files of a checkpoint: `INDEX_NUMBER`, then 0 to `chunks` - 1."""
+    """Return the numbers of a checkpoint's files: -1 for the index file, then 0 to `chunks - 1` for the data files."""
     return range(INDEX_NUMBER, chunks)
 
 
 def assign(numbers: Iterable[int], workers: Sequence[str]) -> dict[str, tuple[int, ...]]:
-    """Give each worker its part of a checkpoint's files: neighbouring chunks, parts as even as possible, in ring order.
+    """Divide a checkpoint's files evenly among the workers, and return the file numbers that each worker writes.
 
-    The index goes to the first worker and does not count. Pure: every worker and the service compute the same.
+    Each worker gets a contiguous range, and the first worker also writes the index file. The result is deterministic,
+    so the workers and the checkpoint service can compute it independently.
     """
     if not workers:
-        raise CheckpointError("nobody is there to write the checkpoint")
+        raise CheckpointError("no worker is available to write the checkpoint")
     wanted = set(numbers)
     data = sorted(wanted - {INDEX_NUMBER})
     size, extra = divmod(len(data), len(workers))
@@ -226,73 +231,79 @@ def assign(numbers: Iterable[int], workers: Sequence[str]) -> dict[str, tuple[in
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Return the bytes of `manifest.json`; they carry their own hash, so a flipped bit in a number is found."""
+    """Serialize a checkpoint manifest as JSON, together with a checksum that detects corruption."""
     body = msgspec.json.encode(manifest)
     envelope = _Envelope(hash=xxhash.xxh3_128_hexdigest(body), manifest=msgspec.Raw(body))
     return msgspec.json.encode(envelope) + b"\n"
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Read the bytes of a `manifest.json`; a CheckpointError if it is damaged, or names files outside its directory."""
+    """Parse the contents of a `manifest.json`.
+
+    Raises:
+        CheckpointError: If the manifest is damaged, has an unknown format, or lists files outside its directory.
+    """
     try:
         envelope = msgspec.json.decode(data, type=_Envelope)
         body = bytes(envelope.manifest)
         if xxhash.xxh3_128_hexdigest(body) != envelope.hash:
-            raise CheckpointError(f"{MANIFEST} does not have its hash")
+            raise CheckpointError(f"{MANIFEST} is damaged: its hash does not match its contents")
         manifest = msgspec.json.decode(body, type=Manifest)
     except MALFORMED as error:
-        raise CheckpointError(f"{MANIFEST} is torn or damaged ({error})") from error
+        raise CheckpointError(f"{MANIFEST} is truncated or damaged ({error})") from error
     if manifest.format != FORMAT:
-        raise CheckpointError(f"{MANIFEST} has format {manifest.format}, known here is {FORMAT}")
+        raise CheckpointError(
+            f"{MANIFEST} has format {manifest.format}, but this version of reknit supports only format {FORMAT}"
+        )
     numbers = [chunk.number for chunk in manifest.chunks]
     if manifest.index.number != INDEX_NUMBER or not numbers or numbers != list(range(len(numbers))):
-        raise CheckpointError(f"{MANIFEST} does not name an index and every chunk once")
+        raise CheckpointError(f"{MANIFEST} does not list the index and each chunk exactly once")
     for stored in manifest.files:
         if not is_checkpoint_file(stored.file):
-            raise CheckpointError(f"{MANIFEST} names {stored.file!r}, which is not a name of a checkpoint's file")
+            raise CheckpointError(f"{MANIFEST} lists {stored.file!r}, which is not a valid checkpoint file name")
     return manifest
 
 
 def write_manifest(path: Path, manifest: Manifest) -> None:
-    """Write `manifest.json` into the checkpoint's directory, durably; from then on the checkpoint exists."""
+    """Durably write `manifest.json` to a checkpoint's directory, which commits the checkpoint."""
     with DurableFile(path / MANIFEST) as file:
         file.write(encode_manifest(manifest))
 
 
-def read_manifest(path: Folder) -> Manifest:
-    """Read the manifest of a checkpoint's directory; a CheckpointError if it is missing, damaged, or another's."""
+def read_manifest(path: StoragePath) -> Manifest:
+    """Read a checkpoint's manifest. Raise `CheckpointError` if it is missing, damaged or in the wrong directory."""
     try:
         manifest = decode_manifest((path / MANIFEST).read_bytes())
     except OSError as error:
-        raise CheckpointError(f"{path.name}: no readable {MANIFEST} ({error.strerror})") from error
+        raise CheckpointError(f"{path.name}: failed to read {MANIFEST} ({error.strerror})") from error
     except CheckpointError as error:
-        raise CheckpointError(f"{path.name}: {error}") from error
+        raise CheckpointError(f"invalid checkpoint {path.name}: {error}") from error
     if manifest.directory != path.name:
         raise CheckpointError(f"{path.name}: its manifest belongs to {manifest.directory}")
     return manifest
 
 
-def list_manifests(checkpoint_dir: Folder, job: str) -> list[Listed]:
-    """List the committed checkpoints of a job, newest first; those with an unreadable manifest come last.
+def list_manifests(checkpoint_dir: StoragePath, job: str) -> list[Listed]:
+    """List a job's committed checkpoints, latest first. Those with an unreadable manifest come last.
 
-    Directories without a manifest (being written, or given up) and foreign names are not listed.
+    Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are omitted.
     """
-    folder = checkpoint_dir / job
+    directory = checkpoint_dir / job
     try:
-        paths = {path.name: path for path in folder.iterdir() if parse_directory(path.name)}
+        paths = {path.name: path for path in directory.iterdir() if parse_directory(path.name)}
     except FileNotFoundError:
         paths = {}
     except OSError as error:
-        raise CheckpointError(f"{folder} cannot be listed: {error.strerror}") from error
+        raise CheckpointError(f"failed to list {directory}: {error.strerror}") from error
     listed = [_read(path, job) for path in paths.values() if (path / MANIFEST).exists()]
-    if not isinstance(folder, Path):  # a store may list late what was just written
-        newest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
-        late = [folder / name for name in missed(folder, newest) if name not in paths]
+    if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
+        highest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
+        late = [directory / name for name in missed(directory, highest) if name not in paths]
         listed += [_read(path, job) for path in late if (path / MANIFEST).exists()]
     return sorted(listed, key=age)
 
 
-def _read(path: Folder, job: str) -> Listed:
+def _read(path: StoragePath, job: str) -> Listed:
     pinned = (path / PIN).exists()
     try:
         manifest = read_manifest(path)
@@ -304,37 +315,40 @@ def _read(path: Folder, job: str) -> Listed:
 
 
 def age(listed: Listed) -> tuple[int, int, int, int, str]:
-    """Sort by this: the newest first, unreadable ones last."""
+    """Return a sort key that orders checkpoints latest first, with unreadable ones last."""
     m = listed.manifest
     return (0, -m.number, -m.generation, -m.step, m.checkpoint) if m else (1, 0, 0, 0, listed.path.name)
 
 
 def hash_file(path: Path) -> tuple[int, str]:
-    """Return length and xxh3-128 (hex) of a file."""
+    """Return a file's size and hexadecimal XXH3-128 hash."""
     with path.open("rb", buffering=0) as file:
         found = hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
         return file.tell(), found
 
 
 def check_file(directory: str, stored: StoredFile, length: int, found: str) -> None:
-    """Raise a CheckpointError unless a file that was read has the length and hash that the manifest says."""
+    """Raise `CheckpointError` if a file's size or hash differs from its manifest entry."""
     name = f"{directory}/{stored.file}"
     if length != stored.bytes:
-        raise CheckpointError(f"{name} has {length} bytes, not {stored.bytes}")
+        raise CheckpointError(f"{name} has {length} bytes, expected {stored.bytes}")
     if found != stored.hash:
-        raise CheckpointError(f"{name} is damaged: its hash is {found}, not {stored.hash}")
+        raise CheckpointError(f"{name} is damaged: its hash is {found}, expected {stored.hash}")
 
 
 def verify(path: Path) -> Manifest:
-    """Check every file of a checkpoint's directory against its manifest, and return the manifest.
+    """Verify every file of a checkpoint against its manifest, and return the manifest.
 
-    A CheckpointError names the first file that is missing, too short, too long or changed.
+    Raises:
+        CheckpointError: For the first file that is missing or has the wrong size or hash.
     """
     manifest = read_manifest(path)
     for stored in manifest.files:
         try:
             length, found = hash_file(path / stored.file)
         except OSError as error:
-            raise CheckpointError(f"{path.name}/{stored.file}: {error.strerror}") from error
+            raise CheckpointError(
+                f"failed to read the checkpoint file {path.name}/{stored.file}: {error.strerror}"
+            ) from error
         check_file(path.name, stored, length, found)
     return manifest

@@ -1,4 +1,4 @@
-"""A checkpoint from disk into memory, every file checked on the way, for `state.load`."""
+"""Reads a checkpoint into memory and verifies each of its files."""
 
 from __future__ import annotations
 
@@ -13,28 +13,31 @@ import xxhash
 
 from reknit.runtime.errors import MALFORMED, CheckpointError, ReknitError
 
-from .latest import newest
+from .latest import read_latest
 from .manifest import Manifest, StoredFile, check_file, read_manifest
-from .storage import Folder
+from .storage import StoragePath
 from .tensor_layout import Entry, Index, Layout, chunk_span
 
-_AT_ONCE = 4  # files: one is checked while others are waited for
+_CONCURRENT_READS = 4  # Files read concurrently, so that hashing overlaps with I/O.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Restored:
-    """A verified state."""
+    """A checkpoint that has been read into memory and verified."""
 
-    manifest: Manifest  # what the checkpoint says of itself
-    layout: Layout  # where the tensors lie in `memory`
-    memory: memoryview  # `layout.total` bytes
+    manifest: Manifest
+    layout: Layout  # The location of each tensor in `memory`.
+    memory: memoryview  # The flat state buffer of `layout.total` bytes.
     script: bytes = b""  # The position in a stream. Earlier versions also stored untracked variables here.
 
 
 def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | None = None) -> Restored:
-    """Read a checkpoint's directory; a `CheckpointError` names the first file that is missing or damaged.
+    """Read a checkpoint into memory and verify its hashes.
 
-    Chunks that hold nothing of the `wanted` tensors are not read, and take no memory.
+    If `wanted` is given, it selects the tensors to read, and files that contain none of them are skipped.
+
+    Raises:
+        CheckpointError: For the first file that is missing or damaged.
     """
     manifest, index = read_index(path)
     memory = np.empty(index.layout.total, np.uint8)
@@ -45,56 +48,68 @@ def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | No
         if entries is None or any(one.offset < end and first < one.offset + one.size for one in entries):
             memory[first:end] = _tensor(_read(path, stored), end - first, f"{path.name}/{stored.file}")
 
-    with ThreadPoolExecutor(_AT_ONCE, "checkpoint-read") as pool:
+    with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
         list(pool.map(fill, manifest.chunks))
     return Restored(manifest, index.layout, memory.data, index.script)
 
 
-def read_index(path: Folder) -> tuple[Manifest, Index]:
-    """Read what a checkpoint's directory says of its tensors, not the tensors; a `CheckpointError`: it is damaged."""
+def read_index(path: StoragePath) -> tuple[Manifest, Index]:
+    """Read a checkpoint's manifest and index, but no tensor data. Raise `CheckpointError` if either is damaged."""
     manifest = read_manifest(path)
     try:
         index = Index.decode(_read(path, manifest.index))
     except CheckpointError:
         raise
     except ReknitError as error:
-        raise CheckpointError(f"{path.name}/{manifest.index.file}: {error}") from error
+        raise CheckpointError(f"invalid checkpoint index {path.name}/{manifest.index.file}: {error}") from error
     if index.chunks != len(manifest.chunks):
-        raise CheckpointError(f"{path.name}: its index has {index.chunks} chunks, its manifest {len(manifest.chunks)}")
+        raise CheckpointError(
+            f"{path.name}: the index lists {index.chunks} chunks, but the manifest lists {len(manifest.chunks)}"
+        )
     if not 0 <= index.layout.total <= sum(chunk.bytes for chunk in manifest.chunks):
-        raise CheckpointError(f"{path.name}: its index has {index.layout.total} bytes, its chunks do not")
+        raise CheckpointError(
+            f"{path.name}: the index declares {index.layout.total} bytes, which does not match the size of the chunks"
+        )
     return manifest, index
 
 
-def newest_state(
+def latest_state(
     checkpoint_dir: Path | str, job: str, *, run: str = "", resume: bool = False, after: str = ""
 ) -> tuple[Restored | None, tuple[str, ...]]:
-    """Return the newest checkpoint that can be read, None if there is none at all, and why newer ones were skipped.
+    """Read a job's latest valid checkpoint into memory.
 
-    Only those of `run` count, unless it resumes: then also those of the line that ends with run `after`, or (empty)
-    with the newest checkpoint's. If there are some and all are bad, that is a `CheckpointError`.
+    Only checkpoints of `run` are considered. With `resume`, so are those of the run `after` and of the runs that it was
+    resumed from. `after` defaults to the run that saved the latest checkpoint.
+
+    Returns:
+        The checkpoint (None if there is none), and the reasons why newer checkpoints were skipped.
+
+    Raises:
+        CheckpointError: If checkpoints exist but none is usable.
     """
-    return newest(checkpoint_dir, job, read_checkpoint, run=run, resume=resume, after=after)
+    return read_latest(checkpoint_dir, job, read_checkpoint, run=run, resume=resume, after=after)
 
 
-def _read(directory: Folder, stored: StoredFile) -> bytes:
-    """Return one stored file, its length and hash compared with the manifest's; the largest have 16 MiB."""
+def _read(directory: StoragePath, stored: StoredFile) -> bytes:
+    """Read one checkpoint file and verify its size and hash against the manifest."""
     try:
         length = (directory / stored.file).stat().st_size
         data = (directory / stored.file).read_bytes() if length == stored.bytes else b""
     except OSError as error:
-        raise CheckpointError(f"{directory.name}/{stored.file}: {error.strerror}") from error
+        raise CheckpointError(
+            f"failed to read the checkpoint file {directory.name}/{stored.file}: {error.strerror}"
+        ) from error
     check_file(directory.name, stored, length, xxhash.xxh3_128_hexdigest(data))
     return data
 
 
 def _tensor(data: bytes, size: int, name: str) -> memoryview:
-    """Return the bytes of the one tensor in a chunk, which is a safetensors file."""
-    begin = 8 + int.from_bytes(data[:8], "little")
+    """Return the raw tensor bytes of a checkpoint data file, which is a safetensors file with a single tensor."""
+    start = 8 + int.from_bytes(data[:8], "little")
     try:
-        offsets = json.loads(data[8:begin])["flat"]["data_offsets"]
+        offsets = json.loads(data[8:start])["flat"]["data_offsets"]
     except MALFORMED as error:
         raise CheckpointError(f"{name} has a damaged header") from error
-    if offsets != [0, size] or len(data) != begin + size:
-        raise CheckpointError(f"{name} holds the bytes {offsets}, not [0, {size}]")
-    return memoryview(data)[begin:]
+    if offsets != [0, size] or len(data) != start + size:
+        raise CheckpointError(f"{name} has the data offsets {offsets}, expected [0, {size}]")
+    return memoryview(data)[start:]

@@ -1,7 +1,7 @@
 """The interface of checkpoint storage, and the commit order in object stores. This module does no I/O of its own.
 
-Code that lists, reads, commits or deletes checkpoints uses only `Folder`, which both `pathlib.Path` and `ObjectPath`
-implement. On disk, `runtime.atomic_file` makes a file durable. In an object store, each write is atomic.
+Code that lists, reads, commits or deletes checkpoints uses only `StoragePath`, which both `pathlib.Path` and
+`ObjectPath` implement. On disk, `runtime.atomic_file` makes a file durable. In an object store, each write is atomic.
 
 An object store has no locks, and its listings may omit recent writes. Before its manifest is written, each checkpoint
 therefore claims the next free number with a conditional put:
@@ -17,58 +17,58 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 NUMBERS = "numbers"
-REMEMBERED = 64  # numbers that are kept: no listing is so late that it misses more
+KEPT_CLAIMS = 64  # Number of claims to keep, which is more than a stale listing is expected to omit.
 
 
 def is_address(text: str) -> bool:
-    """True for the address of an object store, False for a folder."""
+    """Return whether `text` is an object store URL rather than a local path."""
     return "://" in text
 
 
 class Size(Protocol):
-    """What `stat` tells."""
+    """The part of a `stat` result that checkpoints need."""
 
     @property
     def st_size(self) -> int:
-        """Bytes of the file."""
+        """File size in bytes."""
         ...
 
 
-class Folder(Protocol):
-    """A folder or a file, or where one may be."""
+class StoragePath(Protocol):
+    """A path to a file or directory, on disk or in an object store. The path need not exist."""
 
     @property
     def name(self) -> str:
-        """The last part of the path."""
+        """The last component of the path."""
         ...
 
     @property
-    def parent(self) -> Folder:
-        """The folder that it lies in."""
+    def parent(self) -> StoragePath:
+        """The parent directory."""
         ...
 
-    def __truediv__(self, name: str, /) -> Folder:
-        """What lies in this folder under a name."""
+    def __truediv__(self, name: str, /) -> StoragePath:
+        """Return the path of the entry `name` in this directory."""
         ...
 
     def exists(self) -> bool:
-        """True if there is a file, or a folder with anything in it."""
+        """Return whether the file or directory exists. In an object store, empty directories do not exist."""
         ...
 
-    def iterdir(self) -> Iterable[Folder]:
-        """What lies in this folder; a FileNotFoundError if there is none."""
+    def iterdir(self) -> Iterable[StoragePath]:
+        """Yield the directory's entries. Raise `FileNotFoundError` if the directory does not exist."""
         ...
 
     def stat(self) -> Size:
-        """How long the file is."""
+        """Return the file's status, whose `st_size` attribute is the size in bytes."""
         ...
 
     def read_bytes(self) -> bytes:
-        """The whole file."""
+        """Return the contents of the file."""
         ...
 
     def write_bytes(self, data: bytes, /) -> int:
-        """Write the whole file; on disk it is not durable by that."""
+        """Write the contents of the file. On disk, this does not fsync."""
         ...
 
     def unlink(self, missing_ok: bool = False) -> None:
@@ -76,34 +76,40 @@ class Folder(Protocol):
         ...
 
 
-class Objects(Folder, Protocol):
-    """A folder in an object store: the store decides between two that write one name at once."""
+class Objects(StoragePath, Protocol):
+    """A path in an object store that supports conditional writes."""
 
     def __truediv__(self, name: str, /) -> Objects:
-        """What lies in this folder under a name."""
+        """Return the path of the entry `name` in this directory."""
         ...
 
     def create(self, data: bytes) -> bool:
-        """Write the file, unless there is one with other content: False then."""
+        """Write the file if it does not exist. Return False if it exists with different contents."""
         ...
 
 
 def claim(job: Objects, directory: str, first: int) -> int:
-    """Take the first free number from `first` on for a checkpoint, or find the one that it has; return it."""
+    """Reserve a sequence number for a checkpoint in an object store, and return it.
+
+    The first free number from `first` onward is used. A number that `directory` has already reserved counts as free.
+    """
     number = first
     while not _entry(job, number).create(directory.encode()):
         number += 1
-    if number > REMEMBERED:
-        _entry(job, number - REMEMBERED).unlink(missing_ok=True)
+    if number > KEPT_CLAIMS:
+        _entry(job, number - KEPT_CLAIMS).unlink(missing_ok=True)
     return number
 
 
-def missed(job: Folder, newest: int) -> Iterator[str]:
-    """Return the directories of checkpoints after number `newest`; some may never have got a manifest."""
+def missed(job: StoragePath, latest: int) -> Iterator[str]:
+    """Yield the directory names of checkpoints numbered above `latest`, which an object store listing may omit.
+
+    Some of these checkpoints may not have been committed yet.
+    """
     while True:
-        newest += 1
+        latest += 1
         try:
-            yield (job / NUMBERS / f"{newest:08d}").read_bytes().decode()
+            yield (job / NUMBERS / f"{latest:08d}").read_bytes().decode()
         except FileNotFoundError:
             return
 

@@ -1,8 +1,8 @@
-"""How training state lies in one flat run of bytes, and how these bytes are cut into chunks. Knows no torch.
+"""Describes how training state is laid out in one flat buffer and split into chunks, without importing torch.
 
-A `Layout` says where each tensor lies (`entries`) and holds everything that is no tensor (`skeleton`, opaque here).
-It travels beside the bytes: to a joiner over the wire, to disk as a checkpoint's index. `worker/state` makes it from
-live objects and applies it to live objects; readers that need no torch (listing, verifying, exporting) use it as it is.
+A `Layout` holds the position of each tensor (`entries`) and the serialized non-tensor state (`skeleton`). It
+accompanies the buffer when state is sent to a joining worker, and is stored as a checkpoint's index. `worker/state`
+creates layouts from live objects and applies them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, WireError
 
 ALIGNMENT = 64
-"""Each tensor begins at a multiple of this many bytes: a cache line, and enough for every dtype and vector unit."""
+"""Byte alignment of each tensor. One cache line is sufficient for every dtype and vector unit."""
 
 ITEM_BYTES: dict[str, int] = {
     "float64": 8,
@@ -40,50 +40,54 @@ ITEM_BYTES: dict[str, int] = {
     "uint8": 1,
     "bool": 1,
 }
-"""Every dtype that can travel (torch's names) and the bytes of one element."""
+"""Element size in bytes of each supported torch dtype."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One tensor in the flat bytes."""
+    """The name, dtype, shape and byte offset of a tensor in the flat buffer that holds the training state."""
 
-    path: str  # where it is in the tracked state, for people and for matching, e.g. `model.layers.0.weight`.
-    dtype: str  # a key of `ITEM_BYTES`
-    shape: tuple[int, ...]  # lengths of the dimensions; `()` for a scalar
-    offset: int  # first byte, a multiple of `ALIGNMENT`
-    size: int  # bytes, product of the shape times the element's bytes; may be 0
+    path: str  # Name within the tracked state, such as `model.layers.0.weight`.
+    dtype: str  # A key of `ITEM_BYTES`.
+    shape: tuple[int, ...]  # `()` for a scalar.
+    offset: int  # Byte offset in the buffer, a multiple of `ALIGNMENT`.
+    size: int  # Size in bytes, which may be 0.
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
-    """Where all tensors of a state lie, and the rest of the state."""
+    """The positions of all tensors in a flat state buffer, together with the non-tensor state."""
 
-    entries: tuple[Entry, ...] = ()  # in ascending offset, without overlap
-    skeleton: bytes = b""  # everything that is no tensor, in the form of `checkpoint/formats/non_tensor_codec.py`
-    total: int = 0  # length of the flat bytes, a multiple of `ALIGNMENT`
-    # one `name dtype shape` for each module tensor, parameters before buffers; equal on all workers.
+    entries: tuple[Entry, ...] = ()  # Non-overlapping and sorted by offset.
+    skeleton: bytes = b""  # The non-tensor state, encoded by `checkpoint/formats/non_tensor_codec.py`.
+    total: int = 0  # Size of the buffer in bytes, a multiple of `ALIGNMENT`.
+    # `name dtype shape` of each module tensor, parameters before buffers. Equal on all workers.
     signature: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
-        """Return the layout as bytes for the wire or the disk."""
+        """Serialize the tensor layout and the non-tensor state as msgpack."""
         return msgpack_codec.encode(self)
 
     @classmethod
     def decode(cls, data: bytes | memoryview) -> Layout:
-        """Read a layout from bytes; a WireError if it is none, a StateError if its entries do not fit each other."""
+        """Deserialize a tensor layout. Raise `WireError` if it is malformed, or `StateError` if it is inconsistent."""
         layout: Layout = msgpack_codec.decode(data, cls)
         layout.check()
         return layout
 
     def check(self) -> None:
-        """Check that the entries are well formed and lie one after another inside `total` bytes."""
+        """Raise `StateError` if a tensor in the layout has an invalid dtype, shape or offset."""
         at = 0
         for entry in self.entries:
             item = ITEM_BYTES.get(entry.dtype)
             if item is None:
-                raise StateError(f"{entry.path} has dtype {entry.dtype!r}, which is not known here")
+                raise StateError(f"{entry.path} has the unsupported dtype {entry.dtype!r}")
             if any(n < 0 for n in entry.shape) or entry.size != math.prod(entry.shape) * item:
-                raise StateError(f"{entry.path} has shape {entry.shape} and {entry.size} bytes, which do not fit")
+                raise StateError(
+                    f"{entry.path} has shape {entry.shape}, which does not match its size of {entry.size} bytes"
+                )
             if entry.offset < at or entry.offset % ALIGNMENT or entry.offset + entry.size > self.total:
-                raise StateError(f"{entry.path} lies at {entry.offset}, outside its place in {self.total} bytes")
+                raise StateError(
+                    f"{entry.path} has the invalid offset {entry.offset} in a buffer of {self.total} bytes"
+                )
             at = entry.offset + entry.size
 
 
@@ -93,40 +97,40 @@ def aligned(size: int) -> int:
 
 
 def chunk_count(total: int, chunk_bytes: int) -> int:
-    """Return how many chunks `total` bytes make; at least one, so that an empty state has a file too."""
+    """Return the number of chunks into which a checkpoint of `total` bytes is split, which is at least 1."""
     return max(1, -(-total // chunk_bytes))
 
 
 def chunk_span(total: int, chunk_bytes: int, chunk: int) -> tuple[int, int]:
-    """Return the bytes `[first, end)` of the flat run that a chunk holds; the last one is shorter."""
+    """Return the byte range `[first, end)` of a chunk in the flat buffer. The last chunk may be shorter."""
     first = chunk * chunk_bytes
     return first, min(first + chunk_bytes, total)
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """What a checkpoint's index file holds: the layout, and how the flat bytes were cut."""
+    """The contents of a checkpoint's index file: the tensor layout and the chunk size."""
 
-    format: int = 1  # version of this record
-    layout: Layout  # where the tensors lie
-    chunk_bytes: int  # size of a chunk, the last one excepted
+    format: int = 1  # Version of the index format.
+    layout: Layout
+    chunk_bytes: int  # Size of every chunk except the last.
     script: bytes = b""  # See `worker/training/replica.py`.
 
     @property
     def chunks(self) -> int:
-        """Number of chunks."""
+        """The number of files into which the checkpoint's tensor data is split."""
         return chunk_count(self.layout.total, self.chunk_bytes)
 
     def encode(self) -> bytes:
-        """Return the index as bytes for the disk."""
+        """Serialize the checkpoint index as msgpack."""
         return msgpack_codec.encode(self)
 
     @classmethod
     def decode(cls, data: bytes | memoryview) -> Index:
-        """Read an index from bytes."""
+        """Deserialize and validate the contents of a checkpoint's index file."""
         index: Index = msgpack_codec.decode(data, cls)
         if index.format != 1 or index.chunk_bytes < 1:
             raise WireError(
-                f"index of format {index.format} with chunks of {index.chunk_bytes} bytes is not known here"
+                f"unsupported checkpoint index: format {index.format} with chunks of {index.chunk_bytes} bytes"
             )
         index.layout.check()
         return index

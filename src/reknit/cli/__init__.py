@@ -1,7 +1,7 @@
 """The `reknit` command line: argument parsing and output. The work is done in `reknit.launcher`.
 
 * `app` lists the commands and converts every `ReknitError` to a message and an exit code.
-* `commands` has one module for each command.
+* `commands` has one module for each command, and `help_layout` assigns commands and flags to sections of the help.
 * `options` has the shared options. It generates the flags of `reknit run` from `reknit.config.settings`, so a new flag
   is declared there.
 * `status_lines` formats a job's status for `reknit status` and for the full-screen view in `top`.
@@ -17,26 +17,26 @@ import sys
 
 
 def _interrupted(_number: int, _frame: object) -> None:
-    # nothing has begun yet that would have to be ended, so nothing is unwound
+    # No child process has been started yet, so there is nothing to clean up.
     os.write(2, b"reknit: interrupted\n")
     os._exit(128 + signal.SIGINT)
 
 
 def _open_streams() -> None:
-    """Put /dev/null where a standard stream was closed for us, or the next file opened would get its number."""
+    """Reopen closed standard streams as /dev/null, so that no other file gets their descriptor numbers."""
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         try:
             os.fstat(number)
         except OSError:
-            null = os.open(os.devnull, os.O_RDWR)  # the lowest free number: this one
+            null = os.open(os.devnull, os.O_RDWR)  # open() returns the lowest free descriptor, which is `number`.
             os.set_inheritable(null, True)
             setattr(sys, name, open(number, "w" if number else "r", closefd=False))  # noqa: SIM115
 
 
 def main() -> None:
-    """Entry point of the `reknit` command.
+    """Run the `reknit` command.
 
-    Until all is loaded Ctrl-C ends it at once, with one line; then a verb answers for it itself.
+    While modules are being imported, Ctrl-C exits immediately. After that, each command handles Ctrl-C itself.
     """
     _open_streams()
     if sys.argv[1:2] == ["run"]:  # These signals are meant for the ranks, which do not exist yet.
@@ -46,9 +46,9 @@ def main() -> None:
     if default is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupted)
     try:
-        from .app import main as whole
+        from .app import main as run_app
 
-        whole()
+        run_app()
     except KeyboardInterrupt:
         sys.stderr.write("reknit: interrupted\n")
         raise SystemExit(128 + signal.SIGINT) from None

@@ -1,4 +1,4 @@
-"""`python -m reknit.cli` is `reknit`."""
+"""Runs the `reknit` command as `python -m reknit.cli`."""
 
 from . import main
 

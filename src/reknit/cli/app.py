@@ -13,39 +13,22 @@ from typing import Annotated, ParamSpec
 import typer
 
 from reknit.launcher import output
-from reknit.launcher.os_errors import refused
+from reknit.launcher.os_errors import explain_os_error
 from reknit.runtime.errors import ReknitError
-from reknit.runtime.non_utf8_text import as_they_come
+from reknit.runtime.non_utf8_text import pass_through_bytes
+
+from .help_layout import COMMAND_SECTIONS, SectionedGroup
 
 P = ParamSpec("P")
 
-_ABOUT = "Elastic data-parallel PyTorch training: workers die, join and slow down; the step in flight is finished."
-_COMMANDS = (
-    "up",
-    "run",
-    "down",
-    "secure",
-    "service",
-    "status",
-    "top",
-    "page",
-    "events",
-    "alerts",
-    "scale",
-    "drain",
-    "stop",
-    "checkpoints",
-    "ledger",
-    "shards",
-    "doctor",
-    "config",
-    "debug",
-)
-"""The modules in `commands`, in the order of the help."""
+_ABOUT = "A fault-tolerant, elastic replacement for torchrun."
+_COMMANDS = tuple(name for names in COMMAND_SECTIONS.values() for name in names)
 
 app = typer.Typer(
     name="reknit",
+    cls=SectionedGroup,
     help=_ABOUT,
+    epilog="Run `reknit COMMAND --help` for the options of a command.",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -57,8 +40,8 @@ app = typer.Typer(
 )
 
 
-def _version(asked: bool) -> None:
-    if asked:
+def _version(requested: bool) -> None:
+    if requested:
         output.data(f"reknit {version('reknit')}")
         raise typer.Exit
 
@@ -66,14 +49,14 @@ def _version(asked: bool) -> None:
 @app.callback()
 def _top(
     _show: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Say the version and exit.")
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
     pass
 
 
-def verb(function: Callable[P, int | None]) -> Callable[P, None]:
-    """Make a function a verb: what it returns, or the error it raises, becomes the exit code."""
+def command_handler(function: Callable[P, int | None]) -> Callable[P, None]:
+    """Decorate a command so that its return value, or the error that it raises, becomes the exit code."""
 
     @functools.wraps(function)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -83,11 +66,11 @@ def verb(function: Callable[P, int | None]) -> Callable[P, None]:
             output.fail(error)
             code = error.exit_code
         except (OSError, RuntimeError) as error:
-            why = refused(error)
-            if why is None:
+            explained = explain_os_error(error)
+            if explained is None:
                 raise
-            output.fail(why)
-            code = why.exit_code
+            output.fail(explained)
+            code = explained.exit_code
         except KeyboardInterrupt:
             output.note("interrupted")
             code = 128 + signal.SIGINT
@@ -97,21 +80,21 @@ def verb(function: Callable[P, int | None]) -> Callable[P, None]:
     return guarded
 
 
-def application(asked: str = "") -> typer.Typer:
-    """Return the application with only the command ``asked``, or with all commands if there is no such command.
+def application(requested: str = "") -> typer.Typer:
+    """Return the typer application with only the command ``requested`` loaded, to reduce startup time.
 
-    Importing a command can take up to a second, so the others are not imported.
+    If ``requested`` is not a command name, all commands are loaded.
     """
-    for name in [asked] if asked in _COMMANDS else _COMMANDS:
+    for name in [requested] if requested in _COMMANDS else _COMMANDS:
         importlib.import_module(f".commands.{name}", __package__)
     return app
 
 
 def main() -> None:
-    """Entry point of the `reknit` command."""
-    verbs = application(*sys.argv[1:2])
-    as_they_come(sys.stdout, sys.stderr)
+    """Parse the command line and run the selected command."""
+    cli = application(*sys.argv[1:2])
+    pass_through_bytes(sys.stdout, sys.stderr)
     if signal.getsignal(signal.SIGINT) not in (signal.SIG_IGN, signal.SIG_DFL):
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    # named so also when started as `python -m reknit.cli`
-    verbs(prog_name="reknit")
+    # Use this program name even when started as `python -m reknit.cli`.
+    cli(prog_name="reknit")

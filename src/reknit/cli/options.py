@@ -20,46 +20,46 @@ from reknit.runtime.errors import UsageError
 
 JobFlag = Annotated[
     str | None,
-    typer.Option("--job", "-j", metavar="NAME", help="Name of the job; by default the most recent one."),
+    typer.Option("--job", "-j", metavar="NAME", help="Name of the job. Default: the most recent job."),
 ]
 NatsFlag = Annotated[str | None, typer.Option("--nats", metavar="URL", help=doc_of("nats"), show_default=False)]
-JsonFlag = Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")]
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 JsonLinesFlag = Annotated[
-    bool, typer.Option("--json", help="One JSON document on stdout; with --follow one line an event.")
+    bool, typer.Option("--json", help="Print the result as JSON. With --follow, print one JSON object per line.")
 ]
 
 
 def value(kind: Any) -> Callable[[str | float], Any]:
     """Return a typer parser for a type from `reknit.config.value_types`."""
 
-    def parse(said: str | float) -> Any:
+    def parse(text: str | float) -> Any:
         try:
-            return convert(said, kind)
+            return convert(text, kind)
         except InvalidValueError as error:
-            raise typer.BadParameter(f"{said!r} {error}") from None
+            raise typer.BadParameter(f"{text!r} {error}") from None
 
     return parse
 
 
 def settings(**flags: Any) -> Settings:
-    """Resolve the settings, and export the ones that child processes read from the environment."""
+    """Resolve reknit's settings from the flags, environment and config file, and export those for child processes."""
     try:
         here = Path.cwd()
     except FileNotFoundError:
-        raise UsageError("the working directory is not there any more", hint="go to one that is: cd") from None
+        raise UsageError("the working directory no longer exists", hint="change to an existing directory") from None
     found = resolve(flags, os.environ, here)
-    if found.control.home:  # also if a file says so: all processes of this command have the same
+    if found.control.home:  # Child processes must use the same directory, even if it comes from reknit.toml.
         os.environ["REKNIT_HOME"] = str(Home.at(found.control.home).root)
     os.environ.update(found.exported())
     log.apply_level()
     return found
 
 
-_LISTS = ("labels",)  # settings whose flags may be given again
+_LISTS = ("labels",)  # Settings whose flags can be repeated.
 
 
 def with_settings(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the flags of all settings to a command, and pass the resolved settings as its first argument."""
+    """Decorate a CLI command with one flag per reknit setting. The command receives the resolved `Settings`."""
     names = [name for name in NAMES if about(name).metadata["flags"] is not None]
 
     @functools.wraps(function)
@@ -77,12 +77,12 @@ def _parameter(name: str) -> inspect.Parameter:
     field = about(name)
     default, switch = field.default, isinstance(field.default, bool)
     kind = bool if switch else list[str] if name in _LISTS else str
-    # none, 0 and no are told by what the setting means
+    # Defaults that are empty, 0 or boolean are not appended to the help text.
     shown = f" [default: {default:g}]" if isinstance(default, float) else f" [default: {default}]"
-    said = doc_of(name) + (shown if default and not switch else "")
+    help_text = doc_of(name) + (shown if default and not switch else "")
     plain = name.replace("_", "-")
     flags = field.metadata["flags"] or [f"--{plain}/--no-{plain}" if switch else f"--{plain}"]
     metavar, hidden = field.metadata["metavar"], field.metadata["hidden"]
-    option = typer.Option(*flags, help=said, metavar=None if switch else metavar, hidden=hidden)
+    option = typer.Option(*flags, help=help_text, metavar=None if switch else metavar, hidden=hidden)
     annotation = Annotated[kind | None, option]  # type: ignore[valid-type]
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)

@@ -2,6 +2,7 @@
 
 * `settings` declares every setting, `value_types` defines their types, and `resolve` finds their values.
 * `child_process_env` defines what the launcher passes to services and agents, and what an agent passes to its workers.
-* `home` is the layout of the state directory. `socket_folder` and `worker_log_tail` locate sockets and read logs.
-* `scaling_goal` parses `--autoscale`. `discovery` parses addresses and labels, and reads the host list of `--discover`.
+* `home` is the layout of the state directory. `socket_directory` and `worker_log_tail` locate sockets and read logs.
+* `scaling_goal` parses `--autoscale`, and `host_discovery` and `host_list` read the host list of `--discover`.
+* `address` and `labels` parse network addresses and node labels.
 """

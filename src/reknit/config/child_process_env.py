@@ -1,7 +1,7 @@
-"""What a process is told by the one that starts it: one JSON value in one environment variable each.
+"""The configuration that reknit passes to its child processes, as JSON in environment variables.
 
-The launcher gives `REKNIT_ENDPOINT` to services, `REKNIT_AGENT` to an agent; the agent gives `REKNIT_WORKER` to a
-worker. Nothing of it is ever added to the user's command line.
+The launcher sets `REKNIT_ENDPOINT` for services and `REKNIT_AGENT` for an agent. The agent sets `REKNIT_WORKER` for
+each worker. Nothing is added to the user's command line.
 """
 
 from __future__ import annotations
@@ -22,27 +22,30 @@ ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
 WORKER = "REKNIT_WORKER"
 RANK = "REKNIT_RANK_WORKER"
-"""Set, to the worker's name, in a process that runs as a rank rather than as a ring worker."""
+"""The environment variable that holds the worker's name in a torchrun-style rank process (restart mode)."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the broker is and how to get in."""
+    """The broker's URL and the credentials for connecting to it."""
 
     url: str
     user: str = ""
     password: str = ""
     system_user: str = ""
-    """Credentials of the system account (disconnect notices); empty: that evidence is not available."""
+    """User of the NATS system account, which receives disconnect advisories. If empty, advisories are unavailable."""
     system_password: str = ""
-    replicas: int = 0  # on how many brokers of a cluster each event is stored; 0: 3 if it has as many, else 1
-    key: str = ""  # path of a key file, which a secured broker wants in place of passwords; only with it:
-    store: str = ""  # name of the broker's store, if reknit keeps it
-    role: str = ""  # what to connect as; empty: the key's own role
+    replicas: int = 0  # Replicas of the event log in a broker cluster. 0 uses 3 if possible, and otherwise 1.
+    key: str = ""  # Path of the credentials file that a secured broker requires instead of a password.
+    store: str = ""  # Name of the broker's store, if reknit manages the broker.
+    role: str = ""  # Role to connect as with a credentials file. Empty uses the file's own role.
     job: str = "*"
-    member: str = "-"  # whose heartbeats may be sent
+    member: str = "-"  # The worker or node whose heartbeats this connection may publish.
 
     def acting_as(self, role: str, job: str, member: str = "-") -> Endpoint:
-        """Return the same broker, with no more rights there than a role has in a job."""
+        """Return a copy of the broker endpoint that connects with the permissions of one role in one job.
+
+        If the broker is not secured, the endpoint is returned unchanged.
+        """
         return msgspec.structs.replace(self, role=role, job=job, member=member) if self.key else self
 
 
@@ -57,48 +60,48 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     node: str
     secret: str = ""
-    host: str = "127.0.0.1"  # address that peers can reach; the workers' listeners bind to it
+    host: str = "127.0.0.1"  # The address that workers listen on, which must be reachable from other nodes.
     slots: int = 0
-    seed: int = -1  # of what the script draws without a seed of its own; -1: the run's id
-    min_nodes: int = 1  # nodes without which the run waits
-    max_nodes: int = 1  # that take part at most
-    nproc_per_node: int = 0  # workers a node that the run began with
-    grace: float = 30.0  # seconds between SIGTERM and SIGKILL when draining
-    health_port: int = 0  # at which the agent answers probes; 0: none
+    seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    min_nodes: int = 1  # Training waits until this many nodes have joined.
+    max_nodes: int = 1  # Maximum number of nodes that train at the same time.
+    nproc_per_node: int = 0  # Number of workers per node at the start of the run.
+    grace: float = 30.0  # Seconds between SIGTERM and SIGKILL during a drain.
+    health_port: int = 0  # Port of the agent's health check endpoint. 0 disables it.
     checkpoint_dir: str = ""
     # The checkpoint intervals. Workers in ring mode apply them only while the broker is unreachable.
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
     checkpoint_overhead: float = 0.0
-    keep_best: str = ""  # a metric; each state that it is measured of is saved
-    checkpoint_keep: int = 3  # copies of checkpoints in an object store that a node keeps
-    upload_limit: float = 0.0  # MiB a second that the node sends there; 0: no limit
+    keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
+    checkpoint_keep: int = 3  # Number of object store checkpoints to keep in the node's local cache.
+    upload_limit: float = 0.0  # Upload bandwidth limit per node in MiB/s. 0 means no limit.
     resume: bool = False
-    """A run without any live state may begin from a checkpoint of the line that it was resumed from."""
-    resume_run: str = ""  # newest run of that line; empty: that of the job's newest checkpoint
-    first_run: str = ""  # first run of that line; empty: this one begins it
-    init_from: str = ""  # weights that the run begins with, if it has no checkpoint; empty: as built
-    init_digest: str = ""  # hash of them
-    lanes: bool = True  # workers of one host share memory for what passes between them
-    encrypt_links: bool = True  # where the endpoint has a key
+    """Whether the run may start from a checkpoint of an earlier run if no worker holds the training state."""
+    resume_run: str = ""  # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.
+    first_run: str = ""  # First run of the resumed lineage. Empty if this run starts a new lineage.
+    init_from: str = ""  # Path of the initial weights, used if there is no checkpoint. May be empty.
+    init_digest: str = ""  # Hash of the initial weights.
+    shared_memory: bool = True  # Whether workers on the same host communicate through shared memory.
+    encrypt_links: bool = True  # Whether connections between workers use TLS in a secured cluster.
     overlap: bool = False  # Whether the reduction starts during the backward pass.
-    transport: str = "tcp"  # how gradients travel: tcp or nccl; the same in all workers of a run
+    transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
     verify_weights: bool = False
-    """Compare the weights with all other workers' in every step; all workers of a run do, or none."""
+    """Whether the workers compare their weights at every step. The value is the same on all workers."""
     mode: Mode = "ring"  # The mode at submission.
     ring: bool = False  # `--ring` was given: substitute the ring Trainers, and fail if nothing joins the ring.
-    max_restarts: int = 0  # of failed workers, in the whole job
-    last_call: float = 3.0  # seconds to wait for more workers once the minimum is there
-    chaos: bool = False  # workers obey `job.chaos`
-    data_dir: str = ""  # folder of what `reknit.open` has read; empty: it keeps nothing
-    data_size: int = 0  # GiB that it may take on this node; 0: all but a tenth of the disk
-    data_copies: int = 2  # nodes that keep each file
+    max_restarts: int = 0  # Maximum number of worker restarts after failures, across the whole job.
+    last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
+    chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
+    data_dir: str = ""  # Directory of the file cache used by `reknit.open`. Empty disables the cache.
+    data_size: int = 0  # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.
+    data_copies: int = 2  # Number of nodes that cache each file.
 
 
 def matching_fields(target: type[msgspec.Struct], *sources: object, without: Collection[str] = ()) -> dict[str, Any]:
-    """Return the attributes of ``sources`` that have the name of a field of ``target``, as keyword arguments for it.
+    """Collect keyword arguments for the struct class ``target`` from same-named attributes of ``sources``.
 
-    Later sources take precedence. ``without`` names the fields that the caller passes itself.
+    Later sources take precedence. Fields listed in ``without`` are skipped.
     """
     names = [name for name in target.__struct_fields__ if name not in without]
     return {name: getattr(source, name) for source in sources for name in names if hasattr(source, name)}
@@ -115,7 +118,7 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
     virtual_local_rank: bool = False
     log_dir: str = ""  # Empty selects a directory next to the worker logs.
     redirects: dict[int, int] = {}
-    """Local rank -> bit mask of streams (1 is stdout, 2 is stderr). The key -1 applies to all ranks."""
+    """The output to redirect to log files, as a bit mask (1 is stdout, 2 is stderr) per local rank, or -1 for all."""
     tee: dict[int, int] = {}  # Same format as `redirects`.
     local_ranks_filter: tuple[int, ...] = ()
     duplicate_stdout_filters: tuple[str, ...] = ()
@@ -125,50 +128,50 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
     tf_config: bool = False  # Set TF_CONFIG for TensorFlow.
     allow_remote_ranks: bool = True  # False in a secured cluster without `--trust-network`.
     console: tuple[int, ...] = ()
-    """The launcher's stdin, stdout and stderr as file descriptors of the agent. Empty selects the agent's own."""
+    """The file descriptors through which the agent reaches the launcher's stdin, stdout and stderr, if any."""
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):
-    """The configuration of an agent. Its additional fields are filled by name too, but do not reach the workers."""
+    """The configuration that the launcher passes to the agent, which starts and supervises a node's workers."""
 
     nproc: int
     script: str
     args: tuple[str, ...] = ()
-    module: bool = False  # true: `script` is a module name (`-m`)
+    module: bool = False  # Whether `script` is a module name, as with `python -m`.
     log_dir: str = ""
-    log_bytes: int = 0  # after so many a worker's log is begun anew; 0: never
-    memory_bytes: int = 0  # that the node's workers may take together; 0: what the machine has
+    log_bytes: int = 0  # Size at which a worker's log file is rotated. 0 disables rotation.
+    memory_bytes: int = 0  # Memory limit for all workers of the node together. 0 means no limit.
     evict_grace: float = 10.0
-    """Seconds that an evicted but living worker gets to come back before it is killed and started afresh."""
+    """Seconds that an evicted but running worker has to rejoin before the agent kills and replaces it."""
     threads: int = 0
-    """Intra-op threads a worker; 0: one, so that bits do not depend on how many workers share the cores."""
-    identity: str = ""  # what the platform calls the run
-    labels: dict[str, str] = {}  # what the node says of itself
-    gossip: str = "off"  # figures of the gossip between agents: train, fast, or off
+    """Intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset."""
+    identity: str = ""  # The scheduler's ID for the run.
+    labels: dict[str, str] = {}  # The node's labels, such as rack and zone.
+    gossip: str = "off"  # Timing preset for the gossip protocol: `train`, `fast` or `off`.
     spares: int = 0  # How many of the `nproc` workers are spares. Only ring mode starts them.
     preload: bool = True  # Restart ranks from a process that has the script's imports loaded.
     ranks: RankOptions = RankOptions()
 
 
 class WorkerContext(RunContext, frozen=True, kw_only=True):
-    """What a worker needs to know."""
+    """The configuration that an agent passes to one worker."""
 
     worker: str
     incarnation: int
     attempt: int = 0
-    sources: str = ""  # file with the script as it was when the run began; a node's first worker writes it
-    trace: str = ""  # traceparent of the story of this worker's coming
-    asked_at: int = 0  # when its agent asked for the process, nanoseconds since the epoch
+    sources: str = ""  # File with the script's source at the start of the run, written by the node's first worker.
+    trace: str = ""  # The `traceparent` of the trace that records this worker's startup.
+    asked_at: int = 0  # Unix time in nanoseconds at which the agent requested this process.
     memory: tuple[str, ...] = ()  # The files in which the agent holds snapshots of the state.
 
     @property
     def alone(self) -> bool:
-        """A world of one, without a launcher."""
+        """Whether the script runs standalone as a single worker, without a launcher."""
         return not self.endpoint.url
 
     @property
     def processes(self) -> int:
-        """How many torchrun would start for the same flags, unless `--slots` says it."""
+        """The nominal world size: `--slots` if set, otherwise the number of processes that torchrun would start."""
         return self.slots or max(1, self.nproc_per_node) * max(1, self.max_nodes)
 
 
@@ -176,18 +179,20 @@ C = TypeVar("C", Endpoint, AgentContext, WorkerContext)
 
 
 def to_env(context: msgspec.Struct) -> str:
-    """Encode a context for the environment."""
+    """Serialize a child process's configuration as JSON, to be passed in an environment variable."""
     return to_json(context).decode()
 
 
 def from_env(name: str, kind: type[C]) -> C:
-    """Read a context from the environment; the value may also be `@/path/of/a/file`."""
+    """Read this process's configuration from an environment variable that contains JSON or `@/path/to/file`."""
     value = os.environ.get(name, "")
     if not value:
-        raise UsageError(f"{name} is not set", hint="this process is started by `reknit run`, `up` or `service`")
+        raise UsageError(
+            f"{name} is not set", hint="this process must be started by `reknit run`, `reknit up` or `reknit service`"
+        )
     if value.startswith("@"):
         value = Path(value[1:]).read_text(encoding="utf-8")
     try:
         return from_json(value, kind)
     except ValueError as error:
-        raise UsageError(f"{name} does not hold a valid {kind.__name__}: {error}") from error
+        raise UsageError(f"{name} does not contain a valid {kind.__name__}: {error}") from error

@@ -1,15 +1,15 @@
-"""What jobs leave on this machine: one folder a job under the home, and `up/` for the shared control plane.
+"""The layout of reknit's state directory (`REKNIT_HOME`), which has one subdirectory per job.
 
 ```
-<home>/secure/        keys, after `reknit secure init`
-<home>/up/            a broker and services for many jobs (`reknit up`)
-<home>/jobs/<job>/    endpoint.json, secret (both 0600)   how to get in
-                      run.json                            the processes of each node that runs here
-                      control.lock                        held by whoever runs the broker over `broker/`
-                      broker/  logs/  traces/  checkpoints/
+secure/        credentials, created by `reknit secure init`
+up/            the shared broker and services of `reknit up`
+jobs/<job>/    endpoint.json, secret      the broker's address and credentials (mode 0600)
+               run.json                   the processes of each node that runs on this machine
+               control.lock               held by the process that runs the broker in `broker/`
+               broker/  logs/  traces/  checkpoints/
 ```
 
-Used like this: `job = Home.at(settings.control.home).job("mnist")`, `job.secret()`, `with job.control("run"): …`.
+Use `Home.at(settings.control.home).job("mnist")` to access a job's directory.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ SECRET_BYTES = 32
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """One process, told from a later one of the same pid by the moment it started."""
+    """Identifies a process by its PID and start time, which is safe against PID reuse."""
 
     pid: int
-    started: int  # clock ticks since boot (field 22 of /proc/<pid>/stat)
+    started: int  # Start time in clock ticks since boot (field 22 of /proc/<pid>/stat).
     what: str = ""
 
     @property
     def alive(self) -> bool:
-        """True while exactly this process exists and is no zombie."""
+        """Whether this process still exists and is not a zombie."""
         return 0 <= self.started == _started(self.pid)
 
     @classmethod
     def of(cls, pid: int, what: str = "") -> Mark:
-        """Mark a living process (a dead one gets a mark that is never alive)."""
+        """Record the PID and start time of a process, so that it can be identified even if its PID is reused."""
         return cls(pid=pid, started=_started(pid), what=what)
 
 
@@ -60,111 +60,112 @@ def _started(pid: int) -> int:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
         return -1
-    # the command in parentheses may hold anything, also spaces and parentheses
+    # The command name in parentheses may itself contain spaces and parentheses.
     fields = stat.rpartition(")")[2].split()
     return -1 if fields[0] in "ZX" else int(fields[19])
 
 
 class NodeRun(msgspec.Struct, frozen=True, kw_only=True):
-    """What one `reknit run` has started on this machine."""
+    """The processes that one `reknit run` command has started on this machine."""
 
     node: str
     run: str
     launcher: Mark
     children: tuple[Mark, ...] = ()
     script: str = ""
-    since: float = 0.0  # wall time, for people
+    since: float = 0.0  # Start time as Unix time. For display only.
 
 
 class RunFile(msgspec.Struct, frozen=True, kw_only=True):
-    """Content of run.json."""
+    """The contents of a job's `run.json`."""
 
     job: str
     nodes: dict[str, NodeRun] = {}
-    checkpoint_dir: str = ""  # of the newest run here
+    checkpoint_dir: str = ""  # Checkpoint directory of the latest run on this machine.
     ended: str = ""
-    """How that ended, as far as this machine's last launcher saw; empty while one is there, or if it was killed."""
+    """The outcome of the job's latest run. Empty while `reknit run` is running, or if it was killed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class ControlFolder:
-    """A folder with a broker's store: that of one job, or `up/`."""
+class ControlDirectory:
+    """A directory that holds a NATS broker's data and logs, either for one job or for `reknit up`."""
 
     path: Path
 
     @property
     def name(self) -> str:
-        """The job's name, or `up`."""
+        """The name of the job that this directory belongs to, or `up` for the directory of `reknit up`."""
         return self.path.name
 
     @property
     def home(self) -> Path:
-        """The home that it lies in."""
+        """The root of reknit's state directory (`REKNIT_HOME`), which contains this directory."""
         return self.path.parent
 
     @property
     def store(self) -> Path:
-        """The broker's store."""
+        """The directory in which the NATS broker stores its data."""
         return self.path / "broker"
 
     @property
     def logs(self) -> Path:
-        """Logs of services and workers."""
+        """The directory with the log files of services and workers."""
         return self.path / "logs"
 
     @property
     def traces(self) -> Path:
-        """Spans, one JSONL file a process."""
+        """The directory with trace spans, in one JSONL file per process."""
         return self.path / "traces"
 
     @property
     def endpoint_file(self) -> Path:
-        """Where the broker is and how to get in."""
+        """The file with the broker's URL and credentials."""
         return self.path / "endpoint.json"
 
     def make(self) -> None:
-        """Create the folder and what lies in it, readable by its owner only."""
+        """Create this directory and its subdirectories for logs and traces, accessible only to the current user."""
         try:
-            for folder in (self.path, self.logs, self.traces):
-                folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            for directory in (self.path, self.logs, self.traces):
+                directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             self.path.chmod(0o700)
         except OSError as error:
             raise UsageError(
-                f"{self.path} cannot be used: {error.strerror or error}",
-                hint="set REKNIT_HOME to a folder that you may write to",
+                f"failed to create the directory {self.path}: {error.strerror or error}",
+                hint="set REKNIT_HOME to a writable directory",
             ) from error
 
     def endpoint(self) -> Endpoint | None:
-        """Read endpoint.json, None if there is none or it is damaged."""
+        """Return the broker's URL and credentials from `endpoint.json`, or None if the file is missing or damaged."""
         return read_endpoint(self.endpoint_file) if self.endpoint_file.is_file() else None
 
     def keep_endpoint(self, endpoint: Endpoint) -> None:
-        """Write endpoint.json, 0600."""
+        """Save the broker's URL and credentials to `endpoint.json`, readable only by the current user."""
         write_private(self.endpoint_file, to_json(endpoint, indent=2))
 
     @contextlib.contextmanager
-    def control(self, who: str, *, wait: float = 0.0) -> Iterator[bool]:
-        """Hold the right to run the broker over this store; yields False if another process holds it.
+    def control(self, owner: str, *, wait: float = 0.0) -> Iterator[bool]:
+        """Acquire the file lock that a process must hold to run a broker in this directory.
 
-        The lock is the kernel's and ends with the process, however that dies.
+        The context manager yields False if another process holds the lock. The kernel releases the lock when the
+        process exits, even after a crash.
         """
         with _lock_file(self.path / "control.lock") as fd:
-            mine = lock(fd, wait)
-            if mine:
+            acquired = lock(fd, wait)
+            if acquired:
                 os.truncate(fd, 0)
-                os.pwrite(fd, f"{who} {os.getpid()}".encode(), 0)
-            yield mine
+                os.pwrite(fd, f"{owner} {os.getpid()}".encode(), 0)
+            yield acquired
 
     @property
     def controlled(self) -> bool:
-        """True while some process holds the control of this store (and so runs its broker)."""
+        """Whether a process currently holds this directory's lock, which means that its broker is running."""
         if not (self.path / "control.lock").is_file():
             return False
         with _lock_file(self.path / "control.lock") as fd:
             return not lock(fd)
 
     def holder(self) -> str:
-        """Who held the control last: `<what> <pid>`."""
+        """Return `<name> <pid>` of the process that last locked this directory in order to run its broker."""
         try:
             return (self.path / "control.lock").read_text()
         except OSError:
@@ -172,44 +173,44 @@ class ControlFolder:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class JobFolder(ControlFolder):
-    """One job's folder."""
+class JobDirectory(ControlDirectory):
+    """The directory that holds one job's logs, event log and default checkpoint location on this machine."""
 
     @property
     def home(self) -> Path:
-        """The home that it lies in."""
+        """The root of reknit's state directory (`REKNIT_HOME`), which contains this job's directory."""
         return self.path.parent.parent
 
     @property
     def checkpoints(self) -> Path:
-        """Default folder of the job's checkpoints."""
+        """The default directory for the job's checkpoints."""
         return self.path / "checkpoints"
 
     @property
     def run_file(self) -> Path:
-        """The processes of each node that runs here."""
+        """The file that lists the job's processes on this machine."""
         return self.path / "run.json"
 
     def secret(self) -> str:
-        """The job's secret, made at first use."""
+        """Return the job's shared secret, generating it on first use."""
         return stored_secret(self.path / "secret")
 
     @contextlib.contextmanager
     def reserve(self) -> Iterator[bool]:
-        """Reserve the job's name for one single-node launcher. Yields False if another launcher has reserved it."""
+        """Lock the job's name for a single-node run. Yield False if another `reknit run` command holds the lock."""
         with _lock_file(self.path / "name.lock") as fd:
             yield lock(fd)
 
     @contextlib.contextmanager
     def claim(self, node: str) -> Iterator[bool]:
-        """Hold a node's name among the launchers of this machine; yields False if another one has it."""
-        folder = self.path / "nodes"
-        folder.mkdir(mode=0o700, exist_ok=True)
-        with _lock_file(folder / f"{node}.lock") as fd:
+        """Lock a node name on this machine. Yield False if another launcher is using the name."""
+        directory = self.path / "nodes"
+        directory.mkdir(mode=0o700, exist_ok=True)
+        with _lock_file(directory / f"{node}.lock") as fd:
             yield lock(fd)
 
     def claimed(self) -> set[str]:
-        """Names of nodes that launchers of this machine hold now."""
+        """Return the node names that launchers on this machine are currently using."""
         taken = set()
         for file in (self.path / "nodes").glob("*.lock"):
             with self.claim(file.stem) as free:
@@ -218,18 +219,21 @@ class JobFolder(ControlFolder):
         return taken
 
     def runs(self) -> RunFile:
-        """Read run.json; empty if there is none."""
+        """Read the job's processes from `run.json`, or return an empty record if the file is missing or damaged."""
         try:
             return from_json(self.run_file.read_bytes(), RunFile)
         except (OSError, ValueError):
             return RunFile(job=self.name)
 
     def checkpoint_dir(self) -> str:
-        """Where the newest run here keeps its checkpoints."""
+        """Return the checkpoint directory of the job's latest run on this machine."""
         return self.runs().checkpoint_dir or str(self.checkpoints)
 
     def note(self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = "") -> None:
-        """Enter a node into run.json, or take it out (None) with how the run ended; others may do so meanwhile."""
+        """Record a node's processes in the job's `run.json`, or remove the entry `name` if `node` is None.
+
+        A file lock protects against concurrent updates.
+        """
         with _lock_file(self.path / "run.lock") as fd:
             fcntl.flock(fd, fcntl.LOCK_EX)
             before = self.runs()
@@ -242,12 +246,12 @@ class JobFolder(ControlFolder):
 
     @property
     def running(self) -> bool:
-        """A launcher of this machine is at work on it."""
+        """Whether a launcher for this job is running on this machine."""
         return any(node.launcher.alive for node in self.runs().nodes.values())
 
     @property
     def used(self) -> float:
-        """When a run last began or ended here (wall time)."""
+        """The Unix time at which a run of this job last started or ended on this machine."""
         for file in (self.run_file, self.endpoint_file, self.path):
             with contextlib.suppress(OSError):
                 return file.stat().st_mtime
@@ -256,38 +260,43 @@ class JobFolder(ControlFolder):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Home:
-    """The folder for what jobs leave on this machine."""
+    """The state directory, in which reknit stores the logs, event logs and checkpoints of jobs on this machine."""
 
     root: Path
 
     @classmethod
     def at(cls, setting: str = "") -> Home:
-        """Open the home that the setting names, by default `~/.local/state/reknit`."""
+        """Return the state directory at the given path, by default `~/.local/state/reknit`."""
         if setting:
             return cls(Path(setting).expanduser().absolute())
         try:
             return cls(Path.home() / ".local" / "state" / "reknit")
         except RuntimeError as error:
-            raise UsageError(f"there is no home directory: {error}", hint="set REKNIT_HOME") from error
+            raise UsageError(
+                f"failed to determine the user's home directory: {error}", hint="set REKNIT_HOME"
+            ) from error
 
     @property
-    def up(self) -> ControlFolder:
-        """The control plane of `reknit up`."""
-        return ControlFolder(self.root / "up")
+    def up(self) -> ControlDirectory:
+        """The directory of the control plane that `reknit up` runs."""
+        return ControlDirectory(self.root / "up")
 
     @property
     def secure(self) -> Path:
-        """The folder of `reknit secure`; where it exists, brokers want keys."""
+        """The directory that holds the cluster's credentials.
+
+        If it exists, local brokers require a credentials file.
+        """
         return self.root / "secure"
 
-    def job(self, name: str) -> JobFolder:
-        """The folder of a job; it need not exist."""
-        return JobFolder(self.root / "jobs" / valid_name(name, "job"))
+    def job(self, name: str) -> JobDirectory:
+        """Return a job's directory, which may not exist yet."""
+        return JobDirectory(self.root / "jobs" / valid_name(name, "job"))
 
-    def jobs(self) -> list[JobFolder]:
-        """All jobs known here, the most recently used first, before them those that run."""
+    def jobs(self) -> list[JobDirectory]:
+        """Return the jobs on this machine: running jobs first, then by most recent use."""
         try:
-            found = [JobFolder(path) for path in (self.root / "jobs").iterdir() if path.is_dir()]
+            found = [JobDirectory(path) for path in (self.root / "jobs").iterdir() if path.is_dir()]
         except OSError:
             return []
         return sorted(found, key=lambda job: (not job.running, -job.used, job.name))
@@ -303,7 +312,7 @@ def _lock_file(path: Path) -> Iterator[int]:
 
 
 def lock(fd: int, wait: float = 0.0) -> bool:
-    """Take the kernel's lock of an open file, within so many seconds; False if another process keeps it."""
+    """Take an exclusive `flock` on an open file. Return False if it is not available within `wait` seconds."""
     deadline = time.monotonic() + wait
     while True:
         try:
@@ -316,7 +325,7 @@ def lock(fd: int, wait: float = 0.0) -> bool:
 
 
 def read_endpoint(file: Path) -> Endpoint | None:
-    """Read an endpoint from a file, None if it is not one."""
+    """Read a broker's URL and credentials from a JSON file, or return None if the file is missing or invalid."""
     try:
         return from_json(file.read_bytes(), Endpoint)
     except (OSError, ValueError):
@@ -324,7 +333,7 @@ def read_endpoint(file: Path) -> Endpoint | None:
 
 
 def stored_secret(file: Path) -> str:
-    """Return the secret in a file, and generate the file if it does not exist."""
+    """Return the secret stored in `file`. If the file does not exist, create it with a random secret."""
     if not file.exists():
         new = file.with_name(f".secret.{os.getpid()}-{secrets.token_hex(4)}")
         write_private(new, secrets.token_hex(SECRET_BYTES).encode())
@@ -343,21 +352,21 @@ def read_secret(file: Path) -> str:
     try:
         secret = file.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"the secret file {file} cannot be read: {error}") from error
+        raise UsageError(f"failed to read the secret file {file}: {error}") from error
     if not secret:
         raise UsageError(f"the secret file {file} is empty")
     return secret
 
 
 def secret_check(secret: str, job: str) -> str:
-    """What proves that two nodes hold the same secret, without telling it: HMAC-SHA256 of the job's name."""
+    """Return the HMAC-SHA256 of the job name, which lets nodes compare their secrets without revealing them."""
     return hmac.new(secret.encode(), job.encode(), hashlib.sha256).hexdigest()
 
 
 def write_private(file: Path, data: bytes) -> None:
-    """Write a file that only its owner may read, whole or not at all."""
+    """Atomically write a file that only its owner can read."""
     try:
         with DurableFile(file, 0o600) as out:
             out.write(data)
     except OSError as error:
-        raise UsageError(f"{file} cannot be written: {error.strerror or error}") from error
+        raise UsageError(f"failed to write {file}: {error.strerror or error}") from error

@@ -1,4 +1,4 @@
-"""What a node says of itself, as text: `rack=r7,zone=b`."""
+"""Parses and formats node labels such as `rack=r7,zone=b`."""
 
 from __future__ import annotations
 
@@ -7,39 +7,41 @@ from collections.abc import Iterable, Mapping
 
 from reknit.runtime.errors import UsageError
 
-MOST_BYTES = 256  # of all labels of a node as text: they travel in datagrams
-HOSTNAME = "hostname"  # label that every node has: the host's own name, by which lists of hosts may call it
-SPEED = "speed"  # label that says how fast each worker of a node computes, beside those of nodes without it
+MAX_BYTES = 256  # Maximum total size of a node's labels, which must fit in a gossip datagram.
+HOSTNAME = "hostname"  # Set on every node, so that host lists can refer to the node by its host name.
+SPEED = "speed"  # The speed of the node's workers, relative to those on nodes without this label.
 _KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _VALUE = re.compile(r"[A-Za-z0-9_.:/-]+")
 
 
-def parse(said: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
-    """Read labels, from one text with commas, from several, or from a table."""
-    if isinstance(said, Mapping):
-        said = [f"{key}={value}" for key, value in said.items()]
-    texts = [said] if isinstance(said, str) else list(said)
+def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
+    """Parse a node's `KEY=VALUE` labels from a comma-separated string, a list of such strings, or a mapping."""
+    if isinstance(source, Mapping):
+        source = [f"{key}={value}" for key, value in source.items()]
+    texts = [source] if isinstance(source, str) else list(source)
     labels: dict[str, str] = {}
     for part in (part.strip() for text in texts for part in text.split(",")):
         if not part:
             continue
         key, _, value = part.partition("=")
         if not (_KEY.fullmatch(key) and _VALUE.fullmatch(value)):
-            raise UsageError(f"the label {part!r} is not KEY=VALUE", hint="write --label rack=r7")
+            raise UsageError(f"invalid label {part!r}: expected KEY=VALUE", hint="for example, --label rack=r7")
         if labels.setdefault(key, value) != value:
-            raise UsageError(f"the label {key!r} is said twice: {labels[key]!r} and {value!r}", hint="leave one out")
+            raise UsageError(
+                f"the label {key!r} is set twice: {labels[key]!r} and {value!r}", hint="remove one of the values"
+            )
     if SPEED in labels and speed_of(labels) is None:
         raise UsageError(
-            f"the label speed={labels[SPEED]} is no speed",
-            hint="give a number: --label speed=0.5 where workers are half as fast as on nodes without that label",
+            f"invalid label speed={labels[SPEED]}: expected a positive number",
+            hint="use --label speed=0.5 for a node whose workers are half as fast as those on unlabeled nodes",
         )
-    if len(text_of(labels).encode()) > MOST_BYTES:
-        raise UsageError(f"the labels are longer than {MOST_BYTES} characters together", hint="leave some out")
+    if len(text_of(labels).encode()) > MAX_BYTES:
+        raise UsageError(f"the labels exceed {MAX_BYTES} characters in total", hint="remove or shorten some labels")
     return labels
 
 
 def speed_of(labels: Mapping[str, str]) -> float | None:
-    """Return how fast a node says that its workers are (1: as those of nodes that say nothing), None if it does not."""
+    """Return a node's relative speed from its `speed` label, or None if the label is missing or invalid."""
     try:
         speed = float(labels.get(SPEED, ""))
     except ValueError:
@@ -48,5 +50,5 @@ def speed_of(labels: Mapping[str, str]) -> float | None:
 
 
 def text_of(labels: Mapping[str, str]) -> str:
-    """Return labels as the text that `parse` reads, sorted."""
+    """Format a node's labels as a sorted, comma-separated string such as `rack=r7,zone=b`."""
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))

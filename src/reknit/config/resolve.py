@@ -1,7 +1,7 @@
-"""Finds the value of every setting: a flag, else the environment, else a file, else the default.
+"""Resolves each setting from a flag, an environment variable, a config file or its default, in that order.
 
-The file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working directory. Only the command
-that the user types reads it. The processes that the command starts receive their settings through the environment.
+The config file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working directory. Only the
+top-level command reads this file. Its child processes receive their settings through the environment.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ INTERNAL_ENV = (
     "REKNIT_TRACE_DIR",
     "REKNIT_TRACE_JOB",
     "REKNIT_PRELOAD_MODULES",
-    "REKNIT_NODES_THERE",
+    "REKNIT_NODES_CURRENT",
     "REKNIT_INSTANCE",
 )
-"""Variables that are not settings. One reknit process sets them for another."""
+"""Environment variables that reknit uses internally to configure its child processes."""
 
 SECRET_ENV = tuple(variable for name in NAMES if about(name).metadata["secret"] for variable in env_names(name))
-"""Variables that hold secrets. The agent, and therefore the user's script, must not inherit them."""
+"""Environment variables that hold secrets. The agent, and therefore the user's script, must not inherit them."""
 
 NOT_FOR_NEW_NODES = (
     *INTERNAL_ENV,
     *SECRET_ENV,
     *(env_names(name)[0] for name in NAMES if about(name).metadata["exported"]),
 )
-"""Variables that a node must not inherit from the monitor whose provider starts it."""
+"""Environment variables that are removed when the autoscaler starts a new node."""
 
 
 class InvalidSettingError(UsageError):
@@ -56,15 +56,17 @@ class InvalidSettingError(UsageError):
         self.source = source
 
 
-def resolve(flags: Mapping[str, Any], env: Mapping[str, str], folder: Path) -> Settings:
-    """Resolve every setting. A flag whose value is None and a variable that is empty count as not set.
+def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -> Settings:
+    """Resolve all reknit settings from `flags`, `env` and the config file in `directory`, in order of precedence.
+
+    Flags whose value is None and empty environment variables are ignored.
 
     Raises:
-        InvalidSettingError: A value does not match the type of its setting.
-        UsageError: The file cannot be read, or has a key that is not a setting.
+        InvalidSettingError: If a value does not match the type of its setting.
+        UsageError: If the config file cannot be read, or has a key that is not a setting.
     """
     from_flags = {name: (value, f"flag {flag_of(name)}") for name, value in flags.items() if value is not None}
-    given = _given_in_directory(folder) | _given_in_environment(env) | from_flags
+    given = _given_in_directory(directory) | _given_in_environment(env) | from_flags
     return Settings(
         **{attribute: _build(group, given) for attribute, group in GROUPS.items()},
         sources={name: given[name][1] if name in given else "default" for name in NAMES},
@@ -72,12 +74,12 @@ def resolve(flags: Mapping[str, Any], env: Mapping[str, str], folder: Path) -> S
 
 
 def from_environment(group: type[G], env: Mapping[str, str]) -> G:
-    """Return one group of settings in a process that a reknit command has started."""
+    """Build a settings dataclass from the environment variables that a child process has inherited."""
     return _build(group, _given_in_environment(env))
 
 
 def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return the `REKNIT_*` variables that reknit does not read, each with the most similar known one, if any."""
+    """Return each unrecognized `REKNIT_*` environment variable, paired with the most similar valid name, if any."""
     known = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
     return [(v, nearest(v, known)) for v in sorted(env) if v.startswith("REKNIT_") and v not in known]
 
@@ -104,10 +106,10 @@ def _given_in_environment(env: Mapping[str, str]) -> _Given:
     return given
 
 
-def _given_in_directory(folder: Path) -> _Given:
-    if (folder / FILE).is_file():
-        return _given_in_table(folder / FILE, "", _read_toml(folder / FILE))
-    file = folder / PYPROJECT
+def _given_in_directory(directory: Path) -> _Given:
+    if (directory / FILE).is_file():
+        return _given_in_table(directory / FILE, "", _read_toml(directory / FILE))
+    file = directory / PYPROJECT
     if not file.is_file():
         return {}
     try:
@@ -124,7 +126,7 @@ def _given_in_table(file: Path, title: str, table: dict[str, Any]) -> _Given:
     for key, value in table.items():
         name = key.replace("-", "_")
         if name not in NAMES:
-            hint = did_you_mean(name, NAMES) or "`reknit config show` lists them all"
+            hint = did_you_mean(name, NAMES) or "list all settings with `reknit config show`"
             raise UsageError(f"{file}: {title}{key!r} is not a setting", hint=hint)
         given[name] = value, f"file {file}"
     return given

@@ -1,8 +1,4 @@
-"""What the number of workers shall follow: `--autoscale act,efficiency=0.8`. Pure.
-
-goal = parse("act,deadline=6h")
-text_of(goal)              # as it stands in a submission
-"""
+"""Parses and formats the goal of `--autoscale`, such as `act,efficiency=0.8` or `act,deadline=6h`."""
 
 from __future__ import annotations
 
@@ -14,74 +10,76 @@ from typing import Literal
 from reknit.runtime.errors import UsageError
 
 EFFICIENCY = 0.8
-HINT = "say what counts, as in efficiency=0.8, deadline=6h, deadline=2026-12-24T08:00 or cost; with `act,` it is done"
+HINT = (
+    "use efficiency=0.8, deadline=6h, deadline=2026-12-24T08:00 or cost; prefix it with `act,` to scale automatically"
+)
 _UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Goal:
-    """What counts, and whether the cluster acts on it."""
+    """The objective of the autoscaler, its limits, and whether it scales the job or only makes suggestions."""
 
     kind: Literal["efficiency", "deadline", "cost"] = "efficiency"
-    value: float = EFFICIENCY  # least efficiency, 0 to 1; or seconds: of the run, or since the epoch; cost: unused
-    act: bool = False  # True: the job is scaled; False: the number is only suggested
-    least: int = 1  # workers
-    most: int = 0  # 0: as many as nodes have room for and a step has slots
+    value: float = EFFICIENCY  # Minimum efficiency (0 to 1), or the deadline as seconds or Unix time. Unused for cost.
+    act: bool = False  # Whether to scale the job, instead of only suggesting a number of workers.
+    least: int = 1  # Minimum number of workers.
+    most: int = 0  # Maximum number of workers. 0 leaves only the limits of node capacity and micro-batch count.
 
     def by(self, now: float) -> Goal:
-        """Return the goal with a deadline that counts from `now`, seconds since the epoch, as a moment."""
-        counts = self.kind == "deadline" and self.value < _MOMENT
-        return dataclasses.replace(self, value=now + self.value) if counts else self
+        """Return a copy of the autoscaling goal with a relative deadline converted to Unix time, starting at `now`."""
+        is_relative = self.kind == "deadline" and self.value < _MIN_UNIX_TIME
+        return dataclasses.replace(self, value=now + self.value) if is_relative else self
 
 
-_MOMENT = 1e9  # seconds from which on a deadline is one since the epoch
+_MIN_UNIX_TIME = 1e9  # A deadline at or above this value is a Unix time, and a smaller one is a duration.
 
 
 def parse(text: str) -> Goal | None:
-    """Read a goal; None for `off` and for nothing at all.
+    """Parse an autoscaling goal. Return None for `off` or an empty string.
 
     Raises:
-        UsageError: it is none; the text names the part.
+        UsageError: If any part of the goal is invalid.
     """
-    words = [word.strip() for word in text.replace(">=", "=").split(",") if word.strip()]
-    if words in ([], ["off"]):
+    options = [option.strip() for option in text.replace(">=", "=").split(",") if option.strip()]
+    if options in ([], ["off"]):
         return None
     goal = Goal()
-    for word in words:
-        goal = _with(goal, word)
+    for option in options:
+        goal = _apply_option(goal, option)
     if goal.most and goal.most < goal.least:
-        raise UsageError(f"max={goal.most} is below min={goal.least}", hint=HINT)
+        raise UsageError(f"invalid autoscaling goal: max={goal.most} is below min={goal.least}", hint=HINT)
     return goal
 
 
 def text_of(goal: Goal | None) -> str:
-    """Write a goal so that `parse` reads the same; empty for none."""
+    """Format an autoscaling goal as a value for `--autoscale`. None becomes the empty string."""
     if goal is None:
         return ""
-    counts = goal.kind if goal.kind == "cost" else f"{goal.kind}={goal.value:.15g}"
-    words = ["act" if goal.act else "suggest", counts]
-    words += [f"min={goal.least}"] if goal.least > 1 else []
-    return ",".join(words + ([f"max={goal.most}"] if goal.most else []))
+    objective = goal.kind if goal.kind == "cost" else f"{goal.kind}={goal.value:.15g}"
+    options = ["act" if goal.act else "suggest", objective]
+    options += [f"min={goal.least}"] if goal.least > 1 else []
+    return ",".join(options + ([f"max={goal.most}"] if goal.most else []))
 
 
-def _with(goal: Goal, word: str) -> Goal:
-    name, _, value = word.partition("=")
+def _apply_option(goal: Goal, option: str) -> Goal:
+    name, _, value = option.partition("=")
     change = dataclasses.replace
     match name.strip(), value.strip():
         case ("act" | "suggest") as mode, "":
             return change(goal, act=mode == "act")
         case "cost", "":
             return change(goal, kind="cost", value=0.0)
-        case "efficiency", said:
-            return change(goal, kind="efficiency", value=_share(said) if said else EFFICIENCY)
-        case "deadline", said if said:
-            return change(goal, kind="deadline", value=_moment(said))
-        case ("min" | "max") as bound, said if said.isdecimal() and int(said) > 0:
-            return change(goal, least=int(said)) if bound == "min" else change(goal, most=int(said))
-    raise UsageError(f"{word!r} is no goal", hint=HINT)
+        case "efficiency", argument:
+            return change(goal, kind="efficiency", value=_parse_efficiency(argument) if argument else EFFICIENCY)
+        case "deadline", argument if argument:
+            return change(goal, kind="deadline", value=_parse_deadline(argument))
+        case ("min" | "max") as bound, argument if argument.isdecimal() and int(argument) > 0:
+            return change(goal, least=int(argument)) if bound == "min" else change(goal, most=int(argument))
+    raise UsageError(f"invalid autoscaling goal {option!r}", hint=HINT)
 
 
-def _share(text: str) -> float:
+def _parse_efficiency(text: str) -> float:
     try:
         share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
     except ValueError:
@@ -91,12 +89,12 @@ def _share(text: str) -> float:
     return share
 
 
-def _moment(text: str) -> float:
-    """Return seconds from a duration such as 90m or 6h, or seconds since the epoch from a date with a time."""
+def _parse_deadline(text: str) -> float:
+    """Parse a duration such as 90m or 6h into seconds, or an ISO 8601 date and time into Unix time."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
     if match:
         return float(match[1]) * _UNITS[match[2]]
     try:
         return datetime.datetime.fromisoformat(text).timestamp()
     except ValueError:
-        raise UsageError(f"deadline={text} is neither a duration nor a date with a time", hint=HINT) from None
+        raise UsageError(f"invalid deadline={text}: expected a duration or a date and time", hint=HINT) from None

@@ -89,13 +89,13 @@ def _setting(
 
 
 def _exported(default: Any, doc: str, *, secret: bool = False) -> Any:
-    """Declare a setting without a flag that reaches the code that uses it through the environment."""
+    """Declare a setting that has no command-line flag and is passed to child processes as an environment variable."""
     return _setting(default, doc, flags=None, secret=secret, exported=True)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobSettings:
-    """The job: the same on every node that takes part."""
+    """Settings of the whole job, which must be the same on every node."""
 
     job: JobName = _setting(
         "",
@@ -105,38 +105,42 @@ class JobSettings:
     )
     run_id: str = _setting(
         "",
-        "What the platform calls this run, on all its nodes and each time that they are started: one that comes after "
-        "its end has nothing to do. By default the Slurm job and step.",
+        "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node that starts after "
+        "the run has finished exits without training. Default: the Slurm job and step ID.",
         metavar="ID",
     )
     nnodes: NodeRange = _setting(
         ONE_NODE,
-        "Nodes that the job needs and takes at most, as MIN:MAX or one number.",
+        "Number of nodes, or a range MIN:MAX for an elastic job.",
         also=("PET_NNODES",),
         metavar="MIN:MAX",
     )
     nproc_per_node: WorkerCount = _setting(
         1,
-        "Workers on this node. gpu, xpu and cpu start one per device or CPU; auto prefers accelerators to CPUs.",
+        "Number of workers on this node. `gpu`, `xpu` or `cpu` starts one worker per device of that type; `auto` "
+        "uses accelerators if there are any, and CPUs otherwise.",
         also=("PET_NPROC_PER_NODE",),
         metavar="N|auto|gpu|cpu",
     )
     slots: NonNegativeInt = _setting(
-        0, "Slots of a step (global batch = slots x micro-batch); 0: the number in the script holds."
+        0,
+        "Number of micro-batches per training step in ring mode, across all workers. The global batch size is "
+        "this number times the micro-batch size. 0 uses the value in the script.",
     )
     seed: OptionalIndex = _setting(
         -1,
-        "Seed Python, NumPy and torch identically in every process before the script starts. With -1, nothing is "
-        "seeded, except under --ring, which selects a seed for each run.",
+        "Seed for Python, NumPy and torch, set in every process before the script starts. With -1, no seed is "
+        "set, unless --ring is used, which selects a seed for each run.",
     )
     spares: NonNegativeInt = _setting(
         0,
-        "Ring mode only: extra workers that hold the current state and replace failed workers. In restart mode, nodes "
-        "beyond the maximum of --nnodes wait as spares.",
+        "Ring mode only: number of standby workers that keep a copy of the training state and replace failed "
+        "workers. In restart mode, nodes beyond the maximum of --nnodes are on standby instead.",
     )
     ring: bool = _setting(
         False,
-        "Start in ring mode, and replace the Trainer classes of transformers and Lightning with the ring Trainers.",
+        "Run in ring mode, in which training continues without a restart when a worker fails. Also replaces the "
+        "Trainer classes of transformers and Lightning with reknit's fault-tolerant versions.",
     )
     tf_config: bool = _setting(False, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.")
     max_restarts: NonNegativeInt = _setting(
@@ -147,56 +151,60 @@ class JobSettings:
     )
     stuck_after: NonNegativeFloat = _setting(
         0.0,
-        "Treat a worker as failed when the others have waited this long for it. With 0, ring mode uses 120 seconds "
-        "and restart mode has no limit.",
+        "Seconds that the other workers wait for an unresponsive worker before it is treated as failed. With 0, "
+        "ring mode uses 120 seconds and restart mode has no limit.",
     )
     hang_alert_after: PositiveFloat = _setting(
         30.0,
-        "Restart mode only: raise an alert that names a rank when the other ranks have waited this long for it.",
+        "Restart mode only: seconds that the other ranks wait for a rank in a collective before an alert reports "
+        "that rank as hung.",
     )
-    verify_weights: bool = _setting(True, "Compare the weights of all workers in every step, before it is committed.")
+    verify_weights: bool = _setting(True, "Check in every training step that all workers have identical weights.")
     numerics: Literal["strict", "relaxed"] = _setting(
         "strict",
-        "strict: a worker whose arithmetic differs is refused; relaxed: it is let in, the run is not exact, "
-        "and weights are not compared.",
+        "How to treat a worker whose floating-point results differ from those of the other workers. `strict` "
+        "rejects the worker. `relaxed` admits it and disables --verify-weights, so the run is not bitwise "
+        "reproducible.",
         metavar="strict|relaxed",
     )
     transport: Literal["tcp", "nccl"] = _setting(
         "tcp",
-        "How gradients travel: tcp, over the ring's own links; nccl, from GPU to GPU. The bits are the same.",
+        "Transport for the gradient all-reduce in ring mode: `tcp` uses reknit's own connections, and `nccl` "
+        "sends from GPU to GPU. Both sum the gradients in the same order.",
         metavar="tcp|nccl",
     )
     allow_chaos: bool = _setting(
-        False, "Workers obey `reknit debug chaos`, which spoils what they hold.", also=("REKNIT_CHAOS",)
+        False, "Allow `reknit debug chaos` to inject faults into the workers.", also=("REKNIT_CHAOS",)
     )
     gossip: Literal["train", "fast", "off"] = _setting(
         "train",
-        "Nodes watch each other over UDP: train, a silent one is known after 1.5 s; fast, after 0.8 s; off.",
+        "Timing preset for the gossip protocol that detects node failures over UDP. `train` detects an "
+        "unresponsive node after 1.5 s, `fast` after 0.8 s, and `off` disables gossip.",
         metavar="train|fast|off",
     )
-    foresee: Literal["observe", "suggest", "act"] = _setting(
+    predict_failures: Literal["observe", "suggest", "act"] = _setting(
         "suggest",
-        "What follows when a worker or node is about to fail: observe, an alert; suggest, it names the remedy; act, "
-        "that is done before it fails.",
+        "Response to a predicted failure of a worker or node. `observe` raises an alert, `suggest` also "
+        "recommends a fix, such as replacing the worker, and `act` applies that fix automatically.",
         metavar="observe|suggest|act",
     )
     autoscale: ScalingGoal = _setting(
         "",
-        "What the number of workers follows: efficiency=0.8, deadline=6h or cost. It is suggested; with `act,` before "
-        "it, done.",
+        "Objective for autoscaling the number of workers: `efficiency=0.8`, `deadline=6h` or `cost`. By default, "
+        "reknit only suggests a number. Add the prefix `act,` to scale automatically.",
         metavar="GOAL",
     )
-    last_call: NonNegativeFloat = _setting(3.0, "Seconds to wait for more workers once the minimum is there.")
+    last_call: NonNegativeFloat = _setting(3.0, "Seconds to wait for more nodes after the minimum number has joined.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """This node only."""
+    """Settings that apply only to this node."""
 
-    node: NodeName = _setting("", "Name of this node; by default the host's name.", metavar="NAME")
+    node: NodeName = _setting("", "Name of this node. Default: the hostname.", metavar="NAME")
     host: str = _setting(
         "",
-        "Address of this node that the others can reach; by default the one on the route to the broker.",
+        "Address at which other nodes can reach this node. Default: the local address on the route to the broker.",
         also=("PET_LOCAL_ADDR",),
         flags="--host --local-addr",
         metavar="ADDR",
@@ -208,45 +216,49 @@ class NodeSettings:
     )
     labels: Labels = _setting(
         "",
-        "What this node says of itself, KEY=VALUE; the ring goes through one region, zone and rack before the next, "
-        "and speed=0.5 is half as fast as a node without it.",
+        "Add a label to this node; can be repeated. Workers with the same `region`, `zone` or `rack` label "
+        "become neighbors in the all-reduce ring. `speed=0.5` declares that the node is half as fast as a node "
+        "without that label.",
         flags="--label",
         metavar="KEY=VALUE",
     )
     discover: HostSource = _setting(
         "",
-        "Where the list of the hosts that take part is: script:PATH, which prints it, or file:PATH.",
+        "Source of the list of participating hosts: script:PATH runs a script that prints the list, and "
+        "file:PATH reads a file.",
         metavar="script:…|file:…",
     )
-    discover_every: PositiveFloat = _setting(2.0, "Seconds between two readings of the hosts that take part.")
+    discover_every: PositiveFloat = _setting(2.0, "Seconds between reads of the host list of --discover.")
     log_size: NonNegativeInt = _setting(
         100,
-        "MiB of a worker's log after which it is begun anew; the one before stays, as `.1`. 0: it grows for ever.",
+        "Size in MiB at which a worker's log file is rotated. The previous file is kept with the suffix `.1`. 0 "
+        "disables rotation.",
         metavar="MIB",
     )
     memory: NonNegativeInt = _setting(
         0,
-        "MiB that this node's workers may take together, for what is foreseen; 0: what the machine has, or its cgroup.",
+        "Total memory limit of this node's workers in MiB, used for failure prediction. 0 uses the limit of the "
+        "machine or cgroup.",
         metavar="MIB",
         hidden=True,
     )
     preload: bool = _setting(
         True,
-        "Restart ranks from a process that has the script's third-party imports loaded. With --no-preload, every "
-        "restart imports them again.",
+        "Speed up restarts by forking ranks from a process that has already imported the script's third-party "
+        "packages. With --no-preload, the packages are imported again on every restart.",
     )
-    lanes: bool = _setting(
+    shared_memory: bool = _setting(
         True,
-        "Neighbouring workers on one host hand gradients over through shared memory, not the loopback.",
+        "Exchange gradients between workers on the same host through shared memory instead of TCP.",
     )
     encrypt_links: bool = _setting(
         True,
-        "In a secured cluster, encrypt what workers send each other; off only where the network is trusted.",
+        "In a secured cluster, encrypt the traffic between workers. Disable this only on a trusted network.",
     )
     trust_network: bool = _setting(
         False,
-        "In a secured cluster, allow torch's own unauthenticated connections: restart mode across hosts, and "
-        "--transport nccl. reknit's connections stay authenticated and encrypted.",
+        "In a secured cluster, allow features that use PyTorch's unauthenticated connections: restart mode "
+        "across hosts, and --transport nccl. reknit's own connections stay authenticated and encrypted.",
     )
     overlap: bool = _setting(
         False,
@@ -254,16 +266,18 @@ class NodeSettings:
     )
     data_dir: str = _setting(
         "",
-        "Folder on a disk of this node for the files that `reknit.open` has read; by default inside the home.",
+        "Local directory in which `reknit.open` caches files. Default: a subdirectory of the state directory.",
         metavar="DIR",
     )
-    data_size: NonNegativeInt = _setting(0, "GiB that they may take; 0: all but a tenth of the disk.", metavar="GIB")
+    data_size: NonNegativeInt = _setting(
+        0, "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.", metavar="GIB"
+    )
     data_copies: PositiveInt = _setting(
-        2, "Nodes that keep each of them: a lost node's files are read from another one."
+        2, "Number of nodes that cache each data file, so that the file stays cached when a node fails."
     )
     upload_limit: NonNegativeFloat = _setting(
         0.0,
-        "MiB a second that this node sends to an object store for checkpoints, on average; 0: all that the line takes.",
+        "Average rate limit in MiB/s for this node's checkpoint uploads to an object store. 0 means no limit.",
         metavar="MIB",
     )
     grace: NonNegativeFloat = _setting(
@@ -273,75 +287,86 @@ class NodeSettings:
         flags="--grace --shutdown-timeout",
     )
     health_port: Port = _setting(
-        0, "Port at which this node answers probes, /livez and /readyz; 0: none.", metavar="PORT"
+        0, "Port for this node's /livez and /readyz health probes. 0 disables the probes.", metavar="PORT"
     )
     preempt_url: str = _setting(
         "",
-        "Who says that this machine is taken back soon: aws, gcp, azure or an address; the node then leaves politely.",
+        "Metadata service to poll for preemption notices: aws, gcp, azure or a URL. After a notice, this node "
+        "leaves the job gracefully.",
         metavar="URL",
     )
-    preempt_file: str = _setting("", "The same by a file: once it is there, the node leaves politely.", metavar="PATH")
+    preempt_file: str = _setting(
+        "", "File that signals preemption. When the file appears, this node leaves the job gracefully.", metavar="PATH"
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CheckpointSettings:
-    """Checkpoints: where, how often, how many."""
+    """Settings for the location, frequency and retention of checkpoints."""
 
     checkpoint_dir: Directory = _setting(
         "",
-        "Folder of the checkpoints, the same on all nodes, or an address such as s3://bucket/runs; by default inside "
-        "the job's folder of the home.",
+        "Directory for checkpoints, shared by all nodes, or an object store URL such as s3://bucket/runs. "
+        "Default: a subdirectory of the job's state directory.",
         metavar="DIR",
     )
-    checkpoint_every_steps: NonNegativeInt = _setting(0, "Take a checkpoint every so many steps; 0: not by steps.")
+    checkpoint_every_steps: NonNegativeInt = _setting(0, "Save a checkpoint every N steps. 0 disables this schedule.")
     checkpoint_every_seconds: NonNegativeFloat = _setting(
-        0.0, "Take a checkpoint every so many seconds; 0: not by time."
+        0.0, "Save a checkpoint at this interval, in seconds. 0 disables this schedule."
     )
     checkpoint_overhead: Overhead = _setting(
         0.0,
-        "Take checkpoints as often as costs this part of the training's time, such as 1%; 0: not by cost.",
+        "Save checkpoints as often as possible without spending more than this fraction of the training time on "
+        "them, such as 1%. 0 disables this schedule.",
         metavar="SHARE",
     )
-    keep: PositiveInt = _setting(3, "Newest checkpoints that are kept.")
+    keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")
     keep_best: MetricGoal = _setting(
         "",
-        "Keep the best one too, by a metric of ring.evaluate: each state that it is measured of is saved. Of a loss "
-        "less is better; of others say it, as in max:accuracy.",
+        "Also keep the checkpoint with the best value of METRIC, as reported by ring.evaluate. Saves a "
+        "checkpoint at each evaluation. A loss is minimized; prefix other metrics with min: or max:, as in "
+        "max:accuracy.",
         metavar="METRIC",
     )
     resume: RunToResume = _setting(
         "auto",
-        "Where a new run starts. auto: with --job, the same command resumes the job's unfinished run. latest: resume "
-        "from the job's latest checkpoint, even if the command has changed or the run has completed. never: start at "
-        "step 0. A run ID from `reknit checkpoints ls`: resume from the latest checkpoint of that run.",
+        "Checkpoint to resume from. `auto`: if --job is set, repeating the same command resumes the job's "
+        "unfinished run. `latest`: resume from the job's latest checkpoint, even if the command has changed or "
+        "the run has completed. `never`: start at step 0. A run ID from `reknit checkpoints ls`: resume from the "
+        "latest checkpoint of that run.",
         metavar="auto|latest|never|RUN",
     )
     init_from: str = _setting(
         "",
-        "Begin a new run with the weights of a file, the same on all nodes: .safetensors, .pt, a folder of Hugging "
-        "Face's or DCP's, a checkpoint's or another job's.",
+        "Initialize a new run with the weights at PATH, which must be the same on all nodes: a .safetensors or "
+        ".pt file, a Hugging Face or DCP directory, a reknit checkpoint, or another job's checkpoint directory.",
         metavar="PATH",
     )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ControlSettings:
-    """Where the control plane is."""
+    """Settings for finding or starting the control plane, which consists of the NATS broker and the services."""
 
     home: str = _setting(
-        "", "Folder for what the jobs leave on this machine; ~/.local/state/reknit by default.", flags=None
+        "", "State directory for the jobs on this machine. Default: ~/.local/state/reknit.", flags=None
     )
     nats: str = _setting(
         "",
-        "Broker to use: nats://user:password@host:port, host:port, the path of a job's endpoint.json or of a key. "
-        "Several of one cluster with commas between them. By default that of `reknit up`, else one of the job's own.",
+        "NATS broker to use: nats://user:password@host:port, host:port, a job's endpoint.json, or a credentials "
+        "file. Separate the brokers of a cluster with commas. Default: the broker of `reknit up` if it is "
+        "running, otherwise the job's own broker.",
         metavar="URL",
     )
     nats_replicas: NonNegativeInt = _setting(
-        0, "On how many brokers of a cluster each event is stored; 0: on 3 if it has as many."
+        0, "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has at least 3 brokers."
     )
-    standby: bool = _setting(False, "A second membership service decides too: nothing waits when one of them is gone.")
-    port: Port = _setting(0, "Port of a broker that is started here; 0: a free one.", metavar="PORT")
+    standby: bool = _setting(
+        False,
+        "Run a second instance of the membership service, so that worker failures are still handled immediately "
+        "if one instance is down.",
+    )
+    port: Port = _setting(0, "Port of the broker, if this command starts one. 0 selects a free port.", metavar="PORT")
     secret_file: str = _setting(
         "",
         "File that holds the job's secret, which must be the same on all nodes. Default: derived from REKNIT_SECRET, "
@@ -350,61 +375,77 @@ class ControlSettings:
     )
     secret: str = _setting(
         "",
-        "Secret that all nodes share. Each job derives its own secret from it. --secret-file overrides it.",
+        "Secret that authenticates the nodes, from which each job's own secret is derived. It must be the same "
+        "on all nodes. --secret-file takes precedence.",
         flags=None,
         secret=True,
     )
     nats_system_password: str = _exported(
-        "", "Password of the user `system` on the broker of --nats, which reports closed connections.", secret=True
+        "",
+        "Password of the NATS user `system` on the broker given by --nats. reknit uses this account to be "
+        "notified when a client disconnects.",
+        secret=True,
     )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MonitorSettings:
-    """The monitor service. These settings apply to the command that starts it. See docs/monitor.md."""
+    """Settings of the monitor service. They apply to the command that starts the service."""
 
     alert_webhook: HttpUrl = _exported("", "URL to which alerts are posted.", secret=True)
     alert_format: Literal["auto", "json", "slack", "alertmanager", "alertmanager-webhook"] = _exported(
-        "auto", "Format of the webhook: json, slack, alertmanager or alertmanager-webhook. auto selects it by the URL."
+        "auto",
+        "Payload format of the alert webhook: json, slack, alertmanager or alertmanager-webhook. `auto` infers "
+        "the format from the URL.",
     )
     alert_command: str = _exported(
-        "", "Shell command to run for alerts. $1 is a headline, $2 is the text, and stdin is JSON.", secret=True
+        "",
+        "Shell command to run for alerts. It receives the headline as $1, the text as $2, and JSON on stdin.",
+        secret=True,
     )
     alert_severity: Literal["info", "warning", "critical"] = _exported(
-        "info", "Lowest severity that is sent to the webhook and the command: info, warning or critical."
+        "info",
+        "Minimum severity of the alerts that are sent to the alert webhook or command: info, warning or critical.",
     )
     alert_group: AtMostAnHour = _exported(5.0, "Seconds for which alerts are collected into one notification.")
     provider: str = _exported(
         "",
-        "Starts and stops nodes for --autoscale: local, slurm:SCRIPT, kubernetes:job/NAME, "
+        "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, kubernetes:job/NAME, "
         "kubernetes:statefulset/NAME or command:PATH.",
     )
-    provider_jobs: Names = _exported("", "In a secured cluster, the jobs for which the provider may start nodes.")
-    monitor_host: str = _exported("", "Address of the dashboard and the metrics. Default: the loopback address.")
+    provider_jobs: Names = _exported(
+        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes."
+    )
+    monitor_host: str = _exported(
+        "", "Address on which the dashboard and the metrics are served. Default: the loopback address."
+    )
     monitor_port: Port = _exported(0, "Port of the dashboard and the metrics. 0 selects a free port.")
     monitor_port_file: str = _exported("", "File to which `reknit service monitor` writes the dashboard's port.")
     monitor_token_file: str = _exported(
         "",
-        "File in which `reknit service monitor` keeps the dashboard's token. Without it, the dashboard is read-only.",
+        "File in which `reknit service monitor` stores the dashboard's access token. If this is not set, the "
+        "dashboard is read-only.",
     )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LogSettings:
-    """The logs of reknit's own processes."""
+    """Settings for the logs of reknit's own processes."""
 
     log_level: LogLevel = _exported("info", "Lowest level that reknit logs: debug, info, warning or error.")
     log_format: LogFormat = _exported("text", "Format of reknit's logs: text, or json for one object per line.")
 
 
 def _unused(flag: str, *variables: str) -> Any:
-    """A torchrun flag that is accepted for compatibility."""
-    return _setting("", f"Has no effect. torchrun's {flag} is accepted.", also=variables, hidden=True)
+    """Declare a torchrun flag that is accepted for compatibility but has no effect."""
+    return _setting(
+        "", f"Accepted for compatibility with torchrun's {flag}. Has no effect.", also=variables, hidden=True
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TorchrunSettings:
-    """The flags of torchrun that have no counterpart in the other groups. See docs/torchrun-flags.md."""
+    """The flags of torchrun that have no counterpart in the other groups. See docs/reference/torchrun-flags.md."""
 
     module: bool = _setting(False, "Run SCRIPT as a module, like python -m.", also=("PET_MODULE",), flags="--module -m")
     no_python: bool = _setting(
@@ -429,7 +470,7 @@ class TorchrunSettings:
     )
     rdzv_endpoint: str = _setting(
         "",
-        "Address at which the nodes meet. The node at HOST starts the broker on PORT (default 29400). Set the same "
+        "Rendezvous address of the job. The node at HOST starts the broker on PORT (default 29400). Set the same "
         "REKNIT_SECRET on all nodes.",
         also=("PET_RDZV_ENDPOINT",),
         metavar="HOST:PORT",
@@ -442,7 +483,8 @@ class TorchrunSettings:
     )
     rdzv_backend: str = _setting(
         "static",
-        "With static, --node-rank orders the nodes. With any other value, reknit orders them.",
+        "Rendezvous backend, as in torchrun. With `static`, --node-rank determines the order of the nodes. With "
+        "any other value, reknit assigns the node ranks.",
         also=("PET_RDZV_BACKEND",),
         hidden=True,
     )
@@ -454,30 +496,35 @@ class TorchrunSettings:
     )
     node_rank: OptionalIndex = _setting(
         -1,
-        "Static rendezvous: the rank of this node. Node 0 starts the broker. -1 lets reknit order the nodes.",
+        "Rank of this node in a static rendezvous. Node 0 starts the broker. With -1, reknit assigns the node ranks.",
         also=("PET_NODE_RANK",),
     )
     master_addr: str = _setting(
-        "127.0.0.1", "Static rendezvous: the address of node 0.", also=("PET_MASTER_ADDR",), metavar="HOST"
+        "127.0.0.1", "Address of node 0 in a static rendezvous.", also=("PET_MASTER_ADDR",), metavar="HOST"
     )
     master_port: Port = _setting(
         29500,
-        "Static rendezvous: the port of the broker on node 0. In a single-node job, the MASTER_PORT of the ranks, "
-        "which is a free port unless this is set.",
+        "Port of the broker on node 0 in a static rendezvous. In a single-node job, this sets MASTER_PORT, which "
+        "is otherwise a free port.",
         also=("PET_MASTER_PORT",),
         metavar="PORT",
     )
-    role: str = _setting("default", "The value of ROLE_NAME, and the prefix of --tee.", also=("PET_ROLE",), hidden=True)
+    role: str = _setting(
+        "default",
+        "Role name of the workers, as in torchrun. Sets ROLE_NAME and the line prefix of --tee.",
+        also=("PET_ROLE",),
+        hidden=True,
+    )
     log_dir: str = _setting(
         "",
-        "Base directory for the files of --redirects and --tee, and for error files.",
+        "Base directory for the log files that --redirects and --tee write, and for error files.",
         also=("PET_LOG_DIR",),
         metavar="DIR",
     )
     redirects: Streams = _setting(
         "",
-        "Write output to log files instead of the console: 1 is stdout, 2 is stderr, 3 is both. 0:1,1:3 selects "
-        "streams by local rank.",
+        "Redirect output to log files instead of the console: 1 for stdout, 2 for stderr, or 3 for both. To set "
+        "a value per local rank, use a list such as 0:1,1:3.",
         also=("PET_REDIRECTS",),
         flags="--redirects -r",
         metavar="STREAMS",
@@ -509,7 +556,7 @@ class TorchrunSettings:
     )
     signals_to_handle: SignalNames = _setting(
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
-        "Signals that are forwarded to the ranks and then stop this node. SIGTERM and SIGINT always do.",
+        "Signals that are forwarded to the ranks and stop this node. SIGTERM and SIGINT are always included.",
         also=("PET_SIGNALS_TO_HANDLE",),
         metavar="SIGNALS",
     )
@@ -538,11 +585,11 @@ class Settings:
     monitor: MonitorSettings
     log: LogSettings
     torchrun: TorchrunSettings
-    # setting name -> where it came from: `flag --slots`, `environment REKNIT_SLOTS`, `file …`, `default`.
+    # Maps each setting's name to its source: `flag --slots`, `environment REKNIT_SLOTS`, `file …` or `default`.
     sources: Mapping[str, str]
 
     def given(self, name: str) -> bool:
-        """Return True if a flag, the environment or a file sets this setting."""
+        """Return whether the user has set the setting `name` through a flag, environment variable or config file."""
         return self.sources[name] != "default"
 
     def items(self) -> Iterator[tuple[str, Any, str, str]]:
@@ -553,7 +600,7 @@ class Settings:
                 yield field.name, value, self.sources[field.name], field.metadata["doc"]
 
     def exported(self) -> dict[str, str]:
-        """Return the environment variables that pass the exported settings to child processes."""
+        """Return the environment variables through which child processes receive settings such as the log level."""
         return {
             env_names(name)[0]: str(value)
             for name, value, _source, _doc in self.items()
@@ -562,38 +609,38 @@ class Settings:
 
 
 GROUPS: dict[str, Any] = {name: group for name, group in get_type_hints(Settings).items() if name != "sources"}
-"""The class of each group, by its attribute in `Settings`."""
+"""Maps each attribute of `Settings`, such as `job` or `node`, to its dataclass."""
 _FIELDS: dict[str, dataclasses.Field[Any]] = {f.name: f for group in GROUPS.values() for f in dataclasses.fields(group)}
 NAMES = tuple(_FIELDS)
 
 
 def masked(name: str, value: Any) -> Any:
-    """Return the value of a setting in a form that is safe to print."""
+    """Return a setting's value with passwords and other secrets masked, so that it is safe to print."""
     if name == "nats" and isinstance(value, str):
         return ",".join(re.sub(r"\A(\s*\w+://)?.+@", rf"\1{MASK}@", address) for address in value.split(","))
     return MASK if value and _FIELDS[name].metadata["secret"] else value
 
 
 def about(name: str) -> dataclasses.Field[Any]:
-    """The field of a setting; its metadata are the arguments of `_setting`."""
+    """Return the dataclass field that declares a setting. Its metadata includes the help text and the flags."""
     return _FIELDS[name]
 
 
 def doc_of(name: str) -> str:
-    """What a setting means, one sentence or two; the help text of its flag."""
+    """Return the help text of a setting."""
     return str(_FIELDS[name].metadata["doc"])
 
 
 def env_names(name: str) -> tuple[str, ...]:
-    """Environment variables that set a setting; the first one that is set and not empty wins."""
+    """Return the environment variables of a setting, in order of precedence. Empty variables count as unset."""
     return (f"REKNIT_{name.upper()}", *_FIELDS[name].metadata["also"])
 
 
 def flag_of(name: str) -> str:
-    """The flag of a setting, as a person types it."""
+    """Return the primary command-line flag of a setting, such as `--nproc-per-node`."""
     return str((*(_FIELDS[name].metadata["flags"] or ()), "--" + name.replace("_", "-"))[0])
 
 
 def usable_cores() -> int:
-    """How many cores this process may use."""
+    """Return the number of CPU cores that this process may run on."""
     return len(os.sched_getaffinity(0))

@@ -28,7 +28,7 @@ _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 class InvalidValueError(ValueError):
-    """A value does not match its type. ``expected`` describes the values that do."""
+    """Raised when a setting's value is invalid for its type. ``expected`` describes the valid values."""
 
     def __init__(self, expected: str) -> None:
         super().__init__(f"must be {expected}")
@@ -36,11 +36,11 @@ class InvalidValueError(ValueError):
 
 
 def convert(value: Any, kind: Any) -> Any:
-    """Convert text from a flag or a variable, or a TOML value, to the type ``kind``.
+    """Convert a value from a flag, an environment variable or a TOML file to the type ``kind``.
 
     Raises:
-        InvalidValueError: The value does not match the type.
-        UsageError: The value is in a format that has its own parser, such as labels, and that parser rejects it.
+        InvalidValueError: If the value does not match the type.
+        UsageError: If the type has its own parser, as node labels do, and that parser rejects the value.
     """
     base, meta, *steps = get_args(kind) if get_origin(kind) is Annotated else (kind, Meta())
     try:
@@ -85,7 +85,7 @@ def _node_span(value: Any) -> NodeSpan:
 
 
 def _worker_count(value: Any) -> Any:
-    """Pass a word such as `gpu` through, because torch decides which device types exist."""
+    """Parse `--nproc-per-node` as a positive integer or a device type such as `gpu`, which torch validates later."""
     return _lowercase(value) if isinstance(value, str) and value.strip().isalpha() else convert(value, PositiveInt)
 
 

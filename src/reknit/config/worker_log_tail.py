@@ -1,27 +1,30 @@
-"""The newest lines that a worker wrote: its log lies on its node, whose agent tells them to whoever asks on the bus."""
+"""Reads the end of a worker's log file, which the agent on the worker's node serves on request."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-MOST = 32 * 1024  # bytes, from the end of the log
+MAX_BYTES = 32 * 1024  # Maximum number of bytes to return.
 
 
 def service_of(job: str) -> str:
-    """Return the name under which the agents of a job answer; the verb is the node's name, the payload the worker's."""
+    """Return the name of the NATS service from which the logs of a job's workers can be requested.
+
+    A request is addressed to a node by name, and its payload is the worker's name.
+    """
     return f"output-{job}"
 
 
-def newest_lines(folder: str | Path, worker: str) -> bytes:
-    """Return the end of a worker's log from a line's beginning on; empty if there is none.
+def read_tail(directory: str | Path, worker: str) -> bytes:
+    """Return the last complete lines of a worker's log, or empty bytes if the log does not exist.
 
-    `worker`: as the log of events names it, so it holds nothing that leads out of the folder.
+    `worker` must be a validated worker name, so that the path cannot escape `directory`.
     """
     try:
-        with (Path(folder) / f"{worker}.log").open("rb") as file:
+        with (Path(directory) / f"{worker}.log").open("rb") as file:
             size = file.seek(0, 2)
-            file.seek(max(size - MOST, 0))
-            data = file.read(MOST)
+            file.seek(max(size - MAX_BYTES, 0))
+            data = file.read(MAX_BYTES)
     except OSError:
         return b""
-    return data.partition(b"\n")[2] if size > MOST else data
+    return data.partition(b"\n")[2] if size > MAX_BYTES else data

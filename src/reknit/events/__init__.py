@@ -1,13 +1,13 @@
-"""Every event and heartbeat that crosses the bus, as closed msgspec unions, one union an area.
+"""Schemas of all events and heartbeats, as msgspec structs.
 
-Used like this: build a struct, publish it with `Bus.publish(job, event)`; a subscriber gets the struct back, typed.
-The subject is derived from the struct (`subject_of`), never written by hand.
+Publish an event with `Bus.publish(job, event)`. Subscribers receive an instance of the same class. The NATS subject is
+derived from the event type by `subject_of`, and each event category (*area*) has its own closed union in `AREAS`.
 
-The types in `STABLE_EVENTS` are a public interface (docs/events.md). All other events and the heartbeats are internal
-and may change in any release.
+The types in `STABLE_EVENTS` are a public interface (docs/reference/events.md). All other events and the heartbeats are
+internal and may change in any release.
 
-Times in events are what the publisher measured with its own monotonic clock (durations, seconds); the wall time of
-publishing travels in the CloudEvents header `ce-time` and is for people only, never for decisions.
+Durations are in seconds, measured on the publisher's monotonic clock. The wall-clock time of publication is in the
+CloudEvents header `ce-time`. That header is only displayed, and no decision depends on it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import functools
 import operator
 from typing import Protocol, TypeAlias
 
-from .alert import Alert, AlertSilenced, NodesAsked
+from .alert import Alert, AlertSilenced, NodesRequested
 from .checkpoint import (
     CheckpointCommitted,
     CheckpointDeleted,
@@ -32,11 +32,11 @@ from .common import (
     Event,
     Evidence,
     EvidenceSource,
+    Heartbeat,
     ListedHost,
     Member,
     Mode,
     Part,
-    Pulse,
     Range,
     RankError,
     Scores,
@@ -46,30 +46,30 @@ from .common import (
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
 from .heartbeats import NodeHeartbeat, Stall, WorkerHeartbeat
 from .job import (
-    ChaosAsked,
-    DrainAsked,
+    ChaosRequested,
+    DrainRequested,
     HostsListed,
     ImportsRecorded,
-    JobDoubted,
     JobFinished,
     JobInexact,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
+    JobUnverified,
     ModeSelected,
 )
 from .lease import (
     FailedShard,
     Grant,
     LeaseGranted,
-    ResultsGiven,
+    ResultsPublished,
     ShardResult,
     ShardsReported,
     ShardsRequeued,
     Spans,
     Taken,
 )
-from .node import AgentJoined, AgentLeft, NodeHeld, NodeReady
+from .node import AgentJoined, AgentLeft, NodeQuarantined, NodeReady
 from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .worker import (
@@ -88,7 +88,7 @@ from .worker import (
 )
 from .world import TargetsSet, WorkerRefused, WorldChanged
 
-AnyPulse: TypeAlias = WorkerHeartbeat | NodeHeartbeat
+AnyHeartbeat: TypeAlias = WorkerHeartbeat | NodeHeartbeat
 
 STABLE_EVENTS: tuple[type[Event], ...] = (
     JobSubmitted,
@@ -107,7 +107,7 @@ tests/unit/events/test_wire_format.py checks this against stored bytes.
 
 
 def kind_of(event: Event | type[Event]) -> str:
-    """Return `<area>.<what>` of an event, which is also the tail of its subject."""
+    """Return the event's type tag, such as `job.finished`, which is also the suffix of its NATS subject."""
     tag = event.__struct_config__.tag
     assert isinstance(tag, str)
     return tag
@@ -120,17 +120,17 @@ def _by_area() -> dict[str, object]:
     return {area: functools.reduce(operator.or_, found) for area, found in kinds.items()}
 
 
-AREAS = {**_by_area(), "heartbeat": AnyPulse}
-"""Area (third token of a subject) -> the closed union that may appear there."""
+AREAS = {**_by_area(), "heartbeat": AnyHeartbeat}
+"""Maps each event category, such as `job` or `worker`, to the union of its event classes."""
 
 
 class Logged(Protocol):
-    """An event with its place in the log, as `bus.Received` is."""
+    """An event together with its sequence number in the event log, such as `bus.Received`."""
 
     @property
     def event(self) -> Event:
-        """The event."""
+        """The decoded event."""
 
     @property
     def seq(self) -> int:
-        """Its sequence in the log."""
+        """The event's sequence number in the event log."""

@@ -1,4 +1,4 @@
-"""What the monitor raises and clears, what people want to hear nothing of, and what a provider is asked for."""
+"""Events for alerts, alert silences, and scaling requests to a node provider."""
 
 from __future__ import annotations
 
@@ -8,41 +8,50 @@ from .common import Event
 
 
 class Alert(Event, frozen=True, tag="monitor.alert"):
-    """Raised once, cleared once."""
+    """Reports that the monitor service raised or cleared an alert. Each incident is raised and cleared once."""
 
-    alert: str  # stable name of the rule, e.g. `worker-lost`.
-    subject: str  # what it is about: a worker, a node, the job
-    state: Literal["raised", "cleared"]
-    severity: Literal["info", "warning", "critical"]
-    reason: str
-    suggestion: str = ""
-    number: int = 0  # counts the raisings of this alert and subject; raised and cleared of one incident share it
+    alert: str  # Stable name of the alert rule, such as `worker-lost`.
+    subject: str  # Name of the worker, node or job that the alert concerns.
+    state: Literal["raised", "cleared"]  # Whether the incident started (`raised`) or ended (`cleared`).
+    severity: Literal["info", "warning", "critical"]  # How urgently the incident needs attention.
+    reason: str  # Human-readable description of the condition.
+    suggestion: str = ""  # Recommended action for the user, or empty if there is none.
+    number: int = 0  # Incident counter per alert and subject. The raise and the clear of an incident share it.
     remedy: Literal["", "replace", "drain", "scale"] = ""
-    """What would help; "": nothing that the cluster can do. Membership does it where the job wants that."""
-    target: str = ""  # worker or node of the remedy; of `scale` the number of workers
+    """The automatic remediation that would help, or empty if there is none.
+
+    The membership service applies the remediation only if the job has enabled that.
+    """
+    target: str = ""  # The worker or node to remediate. For `scale`, the desired number of workers.
     details: str = ""  # Further lines, such as a Python stack.
     variant: str = ""  # The form or stage of the condition. See `reknit.status.alerts.AlertType`.
 
     @property
     def incident(self) -> str:
-        """Names this raising: what follows from it says so, and follows once."""
+        """A unique ID for this occurrence of the alert, which ensures that an automatic fix is applied only once."""
         return f"{self.alert}/{self.subject}/{self.number}"
 
 
 class AlertSilenced(Event, frozen=True, tag="monitor.silenced"):
-    """Nobody is notified of these alerts for a while; they are raised and cleared as ever. The newest word holds."""
+    """Notifications for matching alerts are suppressed for a period.
 
-    alert: str  # name of the alerts; `all`: whatever is raised
-    until: float  # seconds since the epoch by the broker's clock; not later than now: the silence is over
-    subject: str = ""  # only those about this worker, node (and its workers) or job; empty: all
-    seconds: float = 0.0  # how long it lasts in all
+    The alerts are still raised and cleared. A later silence for the same alerts replaces an earlier one.
+    """
+
+    alert: str  # Name of the alert to silence, or `all` for every alert.
+    until: float  # End of the silence, as Unix time on the broker's clock. A past time removes the silence.
+    subject: str = ""  # Limits the silence to this worker, node (with its workers) or job. Empty matches all.
+    seconds: float = 0.0  # Total duration of the silence.
     reason: str = ""
 
 
-class NodesAsked(Event, frozen=True, tag="monitor.nodes"):
-    """The provider is asked for so many nodes in all. Appended with compare-and-set: one monitor of several does it."""
+class NodesRequested(Event, frozen=True, tag="monitor.nodes"):
+    """Reports that the autoscaler requested a new total number of nodes, for example from Slurm or Kubernetes.
+
+    The event is appended with compare-and-set, so only one of several monitor instances makes the request.
+    """
 
     run: str
     nodes: int
     reason: str = ""
-    decided_by: str = ""  # the monitor that does it
+    decided_by: str = ""  # ID of the monitor instance that calls the provider.

@@ -1,4 +1,4 @@
-"""Checkpoints: asked for, written, committed, restored, deleted."""
+"""Events that track a checkpoint from its request to its deletion."""
 
 from __future__ import annotations
 
@@ -6,63 +6,67 @@ from .common import Event
 
 
 class CheckpointRequested(Event, frozen=True, tag="checkpoint.requested"):
-    """The service asks for a checkpoint; the ring agrees on the step."""
+    """The checkpoint service requested a checkpoint. The workers agree among themselves on the step to save."""
 
-    checkpoint: str  # id, unique in the job
-    at_step: int = 0  # not before this many committed steps
+    checkpoint: str  # Checkpoint ID, unique within the job.
+    at_step: int = 0  # Minimum number of committed steps that the checkpoint must contain.
     reason: str = ""
     reassigned: dict[str, tuple[int, ...]] = {}
-    """Worker -> chunk numbers, when a writer was lost: same id, only these chunks."""
+    """The checkpoint files that each worker must write in place of a failed worker. If set, only these are written."""
     final: bool = False  # The workers are about to stop or leave, and wait for this checkpoint.
 
 
 class CheckpointWritten(Event, frozen=True, tag="checkpoint.written"):
-    """One file of a checkpoint is durable: fsynced with its directory, or in the object store."""
+    """A worker has written one checkpoint file, either to disk (with fsync) or to the object store."""
 
     checkpoint: str
-    step: int  # steps committed in this state: the next step to run
+    step: int  # Number of committed steps in the saved state, which is also the next step to run.
     worker: str
-    file: str  # name inside the checkpoint's directory
-    chunk: int  # number of the chunk, -1 for the index
-    chunks: int  # how many chunks the state has in all
+    file: str  # File name within the checkpoint directory.
+    chunk: int  # Chunk number, or -1 for the index file.
+    chunks: int  # Total number of chunks in the checkpoint.
     bytes: int
-    hash: str  # xxh3-128, hex
+    hash: str  # Hexadecimal XXH3-128 hash of the file.
     generation: int = 0
     chain: int = 0
     seconds: float = 0.0
     writers: tuple[str, ...] = ()
-    """Who holds a copy of this state, in ring order: `checkpoint.manifest.assign` among them says who writes what."""
-    finite: bool = True  # said of the whole state by who writes the index: False: a weight is NaN or Inf
-    cost: float = 0.0  # seconds that it took from the training here: of the main thread, and of processor time
-    waits: bool = False  # True: only on the disk of the worker's node so far; told again once the object store has it
-    layout: int = 0  # digest of where the tensors lie in the writer's copy: the files of two fit only if it is equal
+    """The workers that hold a copy of the training state and share the work of writing the checkpoint, in ring order.
+    """
+    finite: bool = True  # False if any weight is NaN or Inf. Set by the worker that writes the index.
+    cost: float = 0.0  # Seconds of training time that the write cost this worker (main thread and CPU time).
+    waits: bool = False  # True if the file is only on the node's disk. The event is repeated after the upload.
+    layout: int = 0  # Digest of the writer's tensor layout, which must be equal for all files of a checkpoint.
 
 
 class CheckpointHeld(Event, frozen=True, tag="checkpoint.held"):
-    """A worker that has no file to write holds a copy of the state: it can take over from one that dies."""
+    """Reports that a worker has a copy of the state being checkpointed, and can take over from a failed writer.
+
+    Only workers that were assigned no checkpoint file publish this event.
+    """
 
     checkpoint: str
-    step: int  # steps committed in this state: the next step to run
+    step: int  # Number of committed steps in the saved state, which is also the next step to run.
     worker: str
-    chunks: int  # how many chunks the state has in all
+    chunks: int  # Total number of chunks in the checkpoint.
     generation: int = 0
     chain: int = 0
-    writers: tuple[str, ...] = ()  # who holds a copy of this state, in ring order
+    writers: tuple[str, ...] = ()  # The workers that hold a copy of the state, in ring order.
 
 
 class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
-    """The manifest is durable: from now on this checkpoint exists."""
+    """A checkpoint is complete: its manifest is stored durably, and a run can resume from it."""
 
-    checkpoint: str
-    step: int
-    path: str
-    bytes: int
-    seconds: float
-    parent: str = ""
+    checkpoint: str  # Checkpoint ID, unique within the job.
+    step: int  # Number of committed steps in the saved state, which is also the next step to run.
+    path: str  # Path or object store URL of the checkpoint's directory.
+    bytes: int  # Total size of the checkpoint's files in bytes.
+    seconds: float  # Time taken to write the checkpoint, or 0 if the service found it already complete in storage.
+    parent: str = ""  # ID of the preceding checkpoint, or empty if there is none.
 
 
 class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
-    """A checkpoint was given up; the one before it is untouched."""
+    """A checkpoint was aborted. Earlier checkpoints are not affected."""
 
     checkpoint: str
     reason: str
@@ -72,7 +76,10 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
-    """A run without any live state begins from a checkpoint; `checkpoint` is empty: from step 0, or from memory."""
+    """Reports that a run loaded its initial training state because no running worker could provide it.
+
+    If `checkpoint` is empty, the run started from step 0 or from an in-memory snapshot.
+    """
 
     run: str
     checkpoint: str
@@ -80,14 +87,14 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
     worker: str
     generation: int
     chain: int = 0
-    skipped: tuple[str, ...] = ()  # newer checkpoints that did not verify, each with the reason
+    skipped: tuple[str, ...] = ()  # Newer checkpoints that failed verification, each with the reason.
     counted: int = -1
-    """Steps in the checkpoint as the run that wrote it counted them, if its batches were of another size; else -1."""
-    memory: bool = False  # no checkpoint: it is what a worker, or its node's memory, still held
+    """The checkpoint's original step count if it was written with a different batch size, and -1 otherwise."""
+    memory: bool = False  # True if the state came from a worker's or node's memory instead of a checkpoint.
 
 
 class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):
-    """Retention removed a checkpoint of this job."""
+    """The retention policy deleted one of the job's checkpoints."""
 
     checkpoint: str
     reason: str = ""

@@ -8,68 +8,86 @@ import msgspec
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", omit_defaults=False):
-    """Base of all durable events; the tag is `<area>.<what>` and so the tail of the subject."""
+    """Base class of all events in the event log. The tag `<area>.<name>` is the suffix of the NATS subject."""
 
 
 Mode: TypeAlias = Literal["undecided", "restart", "ring"]
-"""How a run recovers from failures. An undecided run is supervised like one in restart mode."""
+"""How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the others (`ring`).
+
+The mode is `undecided` until the script selects one. In that state, failures are handled as in restart mode.
+"""
 
 
-class Pulse(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
-    """Base of heartbeats: core NATS, never stored."""
+class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
+    """Base class of heartbeats, which are sent over core NATS and are not stored."""
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of the records inside events."""
+    """Base class of the records that are nested in events."""
 
 
 class Content(Part, frozen=True):
-    """What a worker's dataset holds, as far as it was looked at; made and compared by `samples.dataset_content`."""
+    """A fingerprint of a worker's dataset, used to check that all workers train on the same data."""
 
-    samples: dict[str, int] = {}  # number of a sample -> its digest, for a few
-    sums: dict[str, tuple[int, ...]] = {}  # so many samples -> what tells whether one of them differs
+    samples: dict[str, int] = {}  # Maps a few sample indices to the digests of those samples.
+    sums: dict[str, tuple[int, ...]] = {}  # Maps a sample count to checksums over that many samples.
 
 
 Order = Literal["shuffled", "in order", "drawn", "draws", "stream"]
-"""How the samples of an epoch follow each other: by the run's own permutation, by their numbers, or as a sampler of the
-script's has `drawn` them. `draws`: there are none, the script draws batches itself; `stream`: they have no numbers."""
+"""How the sample order of an epoch is determined.
+
+* `shuffled`: by reknit's seeded permutation.
+* `in order`: by ascending sample index.
+* `drawn`: by the script's own sampler.
+* `draws`: there is no dataset, and the script generates its batches itself.
+* `stream`: by an iterable dataset, whose samples have no indices.
+"""
 
 
 class Terms(Part, frozen=True):
-    """What all workers of a run must agree on before one is let in; compared field by field, first difference named."""
+    """The run configuration that a joining worker must share with the other workers in order to be admitted.
+
+    Configurations are compared field by field, and the first difference is reported.
+    """
 
     slots: int
     micro_batch: int
     samples: int
     epochs: int
     seed: int
-    parameters: tuple[str, ...] = ()  # one entry a tracked tensor, `name dtype shape`, in reduction order
+    parameters: tuple[str, ...] = ()  # `name dtype shape` of each tracked tensor, in reduction order.
     numerics: dict[str, str] = {}
-    """The numeric contract: torch version, intra-op threads, ISA cap, flags that change bits."""
-    verify: bool = False  # the weights are compared in every step: all workers do, or none
-    transport: str = "tcp"  # what adds up gradients
-    content: Content = Content()  # of the dataset
-    code: dict[str, str] = {}  # file of the script's own -> digest, as it was loaded; the script itself is the first
+    """The settings that affect numerical results: torch version, intra-op threads, CPU instruction set and flags."""
+    verify: bool = False  # Whether the workers compare their weights at every step.
+    transport: str = "tcp"  # Name of the all-reduce transport.
+    content: Content = Content()  # Fingerprint of the dataset.
+    code: dict[str, str] = {}  # Maps the user's source files to their digests. The script comes first.
     order: Order = "shuffled"
-    left_out: int = 0  # samples that each epoch leaves out (a loader's `drop_last`)
-    batches: int = 0  # micro-batches that a sampler draws an epoch; 0: none does
-    most: int = 0  # steps after which the run ends, though its epochs have more
-    drawn: int = 0  # digest of the order that it draws for the first epoch
+    left_out: int = 0  # Number of samples dropped from each epoch by the loader's `drop_last`.
+    batches: int = 0  # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
+    drawn: int = 0  # Digest of the sample order that the script's sampler draws for the first epoch.
     accumulate: dict[int, int] = {}
-    """From which step on how many of them are added up before the optimizer steps; -1: as many as the noise of the
-    gradients asks for, at most. Empty: none are."""
+    """The gradient accumulation schedule, or empty if gradients are not accumulated.
+
+    Each key is a training step, and its value is the number of steps per optimizer update from then on. The key -1
+    holds the upper limit for adaptive accumulation, which is based on the gradient noise.
+    """
 
 
 class Member(Part, frozen=True):
-    """One worker in a world. `index` in the world's tuple is its place in the ring."""
+    """A worker that takes part in a job. Its index in `WorldChanged.members` is its position in the all-reduce ring."""
 
-    worker: str
-    incarnation: int
-    node: str
-    pid: int
-    address: str  # `host:port` of the worker's ring listener
+    worker: str  # Worker ID, such as `node-0`.
+    incarnation: int  # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
+    node: str  # Name of the worker's node.
+    pid: int  # Process ID of the worker on its node.
+    address: str  # `host:port` at which the worker accepts ring connections.
     role: Literal["active", "spare"] = "active"
-    """active: may hold slots; spare: current state, no slots. Whether a member still *learns* is its own business."""
+    """Whether the worker computes micro-batches (`active`) or only keeps its state up to date as a standby (`spare`).
+
+    The role does not indicate whether the worker is still syncing its state.
+    """
 
 
 class RankError(Part, frozen=True):
@@ -83,48 +101,50 @@ class RankError(Part, frozen=True):
 
 
 class Range(Part, frozen=True):
-    """Slots `[first, end)` of a step, computed by one worker."""
+    """The range of micro-batch indices `[first, end)` that one worker computes in a training step."""
 
-    worker: str
-    first: int
-    end: int
+    worker: str  # The worker that computes these slots.
+    first: int  # Index of the first slot.
+    end: int  # Index after the last slot. The range is empty if this equals `first`.
 
 
 class ListedHost(Part, frozen=True):
-    """A host that shall take part."""
+    """An entry in the `--discover` host list, which specifies the hosts that should take part in the job."""
 
-    host: str  # as the list calls it
-    slots: int = 0  # workers that its nodes shall have together; 0: as many as they have anyway
-    addresses: tuple[str, ...] = ()  # what the name resolves to where the list was read; () if it does not
+    host: str  # Host name as it appears in the host list.
+    slots: int = 0  # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
+    addresses: tuple[str, ...] = ()  # Addresses of the host, resolved on the node that read the list. May be empty.
 
 
 class SlotNotFinite(Part, frozen=True):
-    """A slot whose gradient or loss holds NaN or Inf."""
+    """A micro-batch whose gradient or loss contains NaN or Inf."""
 
     slot: int
-    worker: str  # who computed it
-    samples: tuple[int, ...] = ()  # ids of its samples
+    worker: str  # The worker that computed the micro-batch.
+    samples: tuple[int, ...] = ()  # Dataset indices of the samples in the micro-batch.
 
 
 class Scores(Part, frozen=True):
-    """What some micro-batches of an evaluation measured, all of them the same metrics."""
+    """Metric values from a group of evaluation micro-batches that all reported the same metric names."""
 
     names: tuple[str, ...]
-    numbers: tuple[int, ...]  # numbers of the micro-batches
-    sums: tuple[float, ...]  # for each number, for each name
-    weights: tuple[float, ...]  # likewise; the mean is the sum of all sums over the sum of all weights
+    numbers: tuple[int, ...]  # Indices of the micro-batches.
+    sums: tuple[float, ...]  # Flattened array of shape `(len(numbers), len(names))`.
+    weights: tuple[float, ...]  # Same shape as `sums`. A metric's mean is its total sum over its total weight.
 
 
-_Final: TypeAlias = Literal["exit", "dying", "refused", "audit", "leave", "join"]
-_Doubt: TypeAlias = Literal["disconnect", "heartbeat", "unreachable", "ring", "gossip", "progress", "frozen", "asked"]
-EvidenceSource: TypeAlias = Literal[_Final, _Doubt]
+_Conclusive: TypeAlias = Literal["exit", "dying", "refused", "verification", "leave", "join"]
+_Inconclusive: TypeAlias = Literal[
+    "disconnect", "heartbeat", "unreachable", "ring", "gossip", "progress", "frozen", "asked"
+]
+EvidenceSource: TypeAlias = Literal[_Conclusive, _Inconclusive]
 
 
 class Evidence(Part, frozen=True):
-    """One observation that speaks for or against a member."""
+    """An observation that the membership service uses to decide whether a worker or node has failed."""
 
-    about: str  # worker or node id
-    source: EvidenceSource
-    observer: str
-    detail: str = ""
-    certain: bool = False
+    about: str  # Name of the worker or node that was observed.
+    source: EvidenceSource  # The kind of observation, such as `exit` or `heartbeat`.
+    observer: str  # Name of the worker, node or service that made the observation.
+    detail: str = ""  # Human-readable description of the observation.
+    certain: bool = False  # Whether the observation is conclusive without further evidence.

@@ -1,4 +1,4 @@
-"""Evaluations that all workers measure together."""
+"""Events for evaluations that are distributed over all workers."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from .common import Event, Scores
 
 
 class EvaluationPart(Event, frozen=True, tag="evaluation.part"):
-    """Micro-batches of an evaluation that a worker has measured; if two measured the same one, the first counts."""
+    """A worker has evaluated some micro-batches. If two workers report the same one, the first report is used."""
 
     run: str
-    evaluation: str  # id: place in the run (steps, result chain), name, and what is measured
-    step: int  # committed steps in the state that is measured
+    evaluation: str  # ID derived from the step, the rolling hash, the evaluation's name and its data.
+    step: int  # Number of committed steps in the evaluated state.
     worker: str
     generation: int
     scores: tuple[Scores, ...]
 
 
 class EvaluationFinished(Event, frozen=True, tag="evaluation.finished"):
-    """All micro-batches of an evaluation are measured."""
+    """All micro-batches of an evaluation have been computed."""
 
     run: str
     evaluation: str
     step: int
-    worker: str  # who says so; all workers have the same means
+    worker: str  # The publishing worker. All workers compute the same means.
     name: str = ""
     means: dict[str, float] = {}
     samples: int = 0
@@ -30,12 +30,12 @@ class EvaluationFinished(Event, frozen=True, tag="evaluation.finished"):
 
 
 class EvaluationDiffers(Event, frozen=True, tag="evaluation.differs"):
-    """Two workers measured the same and got different values: their weights or their arithmetic differ."""
+    """Two workers got different metrics for the same micro-batches, so their weights or numerics differ."""
 
     run: str
     evaluation: str
     step: int
     micro_batches: tuple[int, ...]
-    worker: str  # whose values came second and were not used
-    first: str  # whose value counts, of the first of these micro-batches
-    detail: str = ""  # what differs in the first of them
+    worker: str  # The worker whose values arrived second and were discarded.
+    first: str  # The worker whose value was used for the first of these micro-batches.
+    detail: str = ""  # Description of the difference in the first of these micro-batches.

@@ -1,20 +1,24 @@
-"""What workers and nodes say of themselves four times a second; never stored."""
+"""Heartbeats, which workers and agents send four times per second and which are not stored."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-from .common import Part, Pulse
+from .common import Heartbeat, Part
 
-INTERVAL = 0.25  # seconds between two heartbeats
+INTERVAL = 0.25  # Seconds between two heartbeats.
 
 
-def one_in(members: int) -> int:
-    """Return which of its heartbeats a worker sends, one in so many, in a world of so many members; 0: in none yet.
+def heartbeat_stride(members: int) -> int:
+    """Return the factor by which workers lengthen their heartbeat interval in a job with `members` workers.
 
-    Each service hears all of them: a thousand workers at 4 Hz take a third of a core in each, and agents, links and
-    neighbours tell of a death sooner. So there are a thousand a second at most up to a thousand workers. Who waits for
-    the first world to begin may be one of as many.
+    Every service receives every heartbeat, and 1,000 workers at 4 Hz cost each service a third of a core. Large jobs
+    therefore send fewer heartbeats, at most 1,000 per second for up to 1,000 workers. This does not delay most failure
+    detection, because agents and ring neighbors report a crash sooner.
+
+    Args:
+        members: Number of workers in the job. 0 means that the worker has not been admitted yet and selects the lowest
+            rate, because the job may be large.
     """
     if members == 0 or members > 500:
         return 4
@@ -31,50 +35,64 @@ class Stall(Part, frozen=True):
     stack: str = ""  # Python stack of the main thread.
 
 
-class WorkerHeartbeat(Pulse, frozen=True, tag="worker"):
-    """A worker's heartbeat, 4 Hz (less in large worlds: `one_in`), from its bus thread."""
+class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
+    """A worker's heartbeat, sent by its NATS client thread at 4 Hz, or less often in large jobs."""
 
     worker: str
     incarnation: int
     generation: int
-    step: int  # step in flight
-    committed: int  # number of committed steps
-    phase: Literal["starting", "compute", "reduce", "mend", "wait", "learn", "user", "evaluate", "finish"] = "starting"
-    """compute: a micro-batch; reduce: in the ring; mend: linking, roll call; wait: for a world; learn: receiving state;
-    user: the script's own code between steps; evaluate: in `ring.evaluate`; finish: after the last step."""
-    in_phase: float = 0.0  # seconds since the phase or the step changed last
-    samples: int = 0  # samples in committed steps so far
-    rate: float = 0.0  # samples a second of the whole job, over the last seconds
+    step: int  # The step in progress.
+    committed: int  # Number of committed steps.
+    phase: Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"] = (
+        "starting"
+    )
+    """The worker's current activity.
+
+    * `compute`: computing a micro-batch.
+    * `reduce`: running the all-reduce.
+    * `recover`: rebuilding the ring or running the recovery handshake.
+    * `wait`: waiting for a membership change.
+    * `sync`: receiving state from another worker.
+    * `user`: running the script's own code between steps.
+    * `evaluate`: running `ring.evaluate`.
+    * `finish`: running the code after the last step.
+    """
+    in_phase: float = 0.0  # Seconds since the phase or the step last changed.
+    samples: int = 0  # Total number of samples in committed steps.
+    rate: float = 0.0  # Recent throughput of the whole job, in samples per second.
     step_seconds: float = 0.0
-    compute_seconds: float = 0.0  # own compute time a slot, recent mean: what tells a straggler
-    slots: int = 0  # how many slots this worker has now
+    compute_seconds: float = 0.0  # Recent mean compute time per micro-batch, used to detect stragglers.
+    slots: int = 0  # Number of micro-batches per step that are assigned to this worker.
     loss: float | None = None
     loss_finite: bool = True
     epoch: int = 0
     steps_in_all: int = 0
     rss: int = 0
-    current: bool = False  # false while learning
-    cpu_seconds: float = 0.0  # processor time of the process since it began
+    current: bool = False  # Whether the worker's state is up to date. False while it is syncing.
+    cpu_seconds: float = 0.0  # CPU time that the process has used since it started.
     stall: Stall | None = None
 
 
-class NodeHeartbeat(Pulse, frozen=True, tag="node"):
-    """An agent's heartbeat, 4 Hz."""
+class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
+    """The heartbeat that each node's agent sends four times per second, with the node's health and resource usage."""
 
     node: str
-    workers: dict[str, str] = {}  # worker -> kernel process state letter
+    workers: dict[str, str] = {}  # Maps each worker to its kernel process state, such as `R` or `T`.
     load: float = 0.0
-    memory_free: int = 0  # bytes that its workers can still take: the machine's, its control group's or its own limit
-    disk_free: int = 0  # bytes on the disk of its logs, 0: not told
+    memory_free: int = 0  # Bytes available to the workers, given the machine, cgroup and configured limits.
+    disk_free: int = 0  # Free bytes on the disk that holds the logs, or 0 if unknown.
     pressure: dict[str, float] = {}
-    """memory, io -> share of the last ten seconds in which all work stood still for want of it, 0 to 1."""
-    silent: tuple[str, ...] = ()  # nodes that this one watches and that do not answer it
-    sick: bool = False  # most of those that it watches do not answer: the fault is its own, it says nothing of others
-    view: int = 0  # digest of who is alive in its view
-    rtt: dict[str, float] = {}  # node -> round trip to it in milliseconds, for those that it watches
-    rss: int = 0  # of the agent itself
-    cpu_seconds: float = 0.0  # likewise
-    copied: int = -1  # steps in the newest copy of the state that its memory holds, -1: none
-    copied_bytes: int = 0  # memory that such copies take
-    bandwidth: dict[str, float] = {}  # node -> bytes a second from it, as measured before a ring began
+    """Linux pressure stall information for `memory` and `io`.
+
+    Each value is the fraction (0 to 1) of the last ten seconds in which all tasks were stalled on that resource.
+    """
+    silent: tuple[str, ...] = ()  # Nodes that do not respond to this node's gossip probes.
+    isolated: bool = False  # Most probes fail, so the fault is probably local and the node reports no other nodes.
+    view: int = 0  # Digest of the set of nodes that this node considers alive.
+    rtt: dict[str, float] = {}  # Round-trip time to each probed node, in milliseconds.
+    rss: int = 0  # Resident memory of the agent process, in bytes.
+    cpu_seconds: float = 0.0  # CPU time that the agent process has used.
+    copied: int = -1  # Step count of the latest state snapshot in the node's memory, or -1 if there is none.
+    copied_bytes: int = 0  # Memory used by state snapshots.
+    bandwidth: dict[str, float] = {}  # Bytes per second from each other node, measured before training started.
     ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.

@@ -1,4 +1,4 @@
-"""What people and services say of a whole job."""
+"""Events that concern a whole job, published by users and by services."""
 
 from __future__ import annotations
 
@@ -8,58 +8,64 @@ from .common import Event, ListedHost, Mode
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
-    """A run starts. Another submission for the same job is accepted only after `job.finished`.
+    """Announces a new run of a job and its configuration. The job's previous run must have finished.
 
-    A field is filled automatically from the setting of the same name in `JobSettings` or `CheckpointSettings`.
+    Fields are filled automatically from the settings of the same name in `JobSettings` and `CheckpointSettings`.
     """
 
-    run: str  # unique id of this run of the job
-    script: str
-    args: tuple[str, ...] = ()
-    slots: int = 0  # 0: the script's own number holds
-    seed: int = -1  # of what the script draws without a seed of its own; -1: the run's id
-    min_nodes: int = 1
-    max_nodes: int = 1
-    nproc_per_node: int = 1
-    spares: int = 0
+    run: str  # Unique ID of this run of the job.
+    script: str  # The script, module or program that the workers run.
+    args: tuple[str, ...] = ()  # Command-line arguments of the script.
+    slots: int = 0  # Micro-batches per step. 0 uses the number that the script specifies.
+    seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    min_nodes: int = 1  # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
+    max_nodes: int = 1  # Maximum number of nodes that train at the same time.
+    nproc_per_node: int = 1  # Number of workers per node, as specified on the node that submitted the run.
+    spares: int = 0  # Ring mode: number of extra workers that hold the current state and replace failed workers.
     secret_check: str = ""
-    """HMAC of the job's name under its secret: a node with another secret is refused before it starts anything."""
-    checkpoint_dir: str = ""
-    checkpoint_every_steps: int = 0
-    checkpoint_every_seconds: float = 0.0
-    checkpoint_overhead: float = 0.0  # part of the training's time that checkpoints may cost; 0: not asked for
-    checkpoint_keep: int = 3
-    keep_best: str = ""  # a metric whose best checkpoint is kept too, as `checkpoint.policy` reads it
+    """An HMAC of the job name, keyed with the job's secret. It is used to reject nodes that have a different secret."""
+    checkpoint_dir: str = ""  # Directory or object store URL under which checkpoints are stored.
+    checkpoint_every_steps: int = 0  # Steps between periodic checkpoints. 0 disables this schedule.
+    checkpoint_every_seconds: float = 0.0  # Seconds between periodic checkpoints. 0 disables this schedule.
+    checkpoint_overhead: float = 0.0  # Fraction of training time that checkpoints may cost. 0 disables this policy.
+    checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
+    keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
     mode: Mode = "ring"  # The mode at submission. If it is undecided, `job.mode` follows.
-    max_restarts: int = 100  # job-wide budget of worker restarts after failures
+    max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
     stop_on_repeat: bool = True  # Restart mode: fail the run when two attempts in a row fail in the same way.
     stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
     hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
-    last_call: float = 3.0  # seconds to wait for more workers once the minimum is there
-    resume: bool = False  # begin from the newest checkpoint of the line of `resume_run`
-    resume_run: str = ""  # the earlier run that it goes on from; empty: that of the job's newest checkpoint
-    first_run: str = ""  # the first run of that line, which names it for the script; empty: this one
-    init_from: str = ""  # file or folder with the weights that it begins with; empty: those that the script builds
-    init_digest: str = ""  # hash of these weights, hex
-    fresh: bool = False  # it was to begin anew, whatever there was to go on with
-    verify_weights: bool = False  # compare the weights of all workers in every step, before it is committed
-    transport: str = "tcp"  # how gradients travel: tcp or nccl
+    last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
+    resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
+    resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
+    first_run: str = ""  # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.
+    init_from: str = ""  # File or directory with the initial weights. Empty uses the script's own initialization.
+    init_digest: str = ""  # Hexadecimal hash of the initial weights.
+    fresh: bool = False  # Whether the user asked to start from scratch and ignore existing checkpoints.
+    verify_weights: bool = False  # Whether all workers compare their weights before each step is committed.
+    transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`.
     numerics: Literal["strict", "relaxed"] = "strict"
-    """strict: a worker whose arithmetic differs is refused; relaxed: it is let in, and the run is not exact."""
-    chaos: bool = False  # workers obey `job.chaos`
+    """How to treat a worker whose numerics differ from those of the other workers.
+
+    `strict` rejects the worker. `relaxed` admits it, and the run is no longer bitwise reproducible.
+    """
+    chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
     gossip: Literal["train", "fast", "off"] = "off"
-    """Figures of the gossip between agents; off where there is one node at most."""
-    foresee: Literal["observe", "suggest", "act"] = "suggest"  # what follows from a failure that is foreseen
-    autoscale: str = ""  # what the number of workers follows, as `config.scaling_goal` writes it
+    """Timing preset for the gossip protocol between agents. It is `off` for single-node jobs."""
+    predict_failures: Literal["observe", "suggest", "act"] = "suggest"  # The response to a predicted failure.
+    autoscale: str = ""  # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
 
     @property
     def ring_stuck_after(self) -> float:
-        """``stuck_after`` for ring mode, which always has a limit."""
+        """The timeout in seconds for an unresponsive worker in ring mode: ``stuck_after``, or 120 if that is 0."""
         return self.stuck_after or 120.0
 
 
 class ModeSelected(Event, frozen=True, tag="job.mode"):
-    """A worker's script selected a mode. The first such event of a run decides; a different one fails the run."""
+    """Reports that a worker's script selected ring mode or restart mode.
+
+    The first such event sets the mode of the run. If another worker selects a different mode, the run fails.
+    """
 
     run: str
     mode: Literal["restart", "ring"]
@@ -68,80 +74,86 @@ class ModeSelected(Event, frozen=True, tag="job.mode"):
 
 
 class ImportsRecorded(Event, frozen=True, tag="job.imports"):
-    """The packages that a rank has imported. Every node, including spares, preloads them for the next restart."""
+    """Lists the Python packages that a rank has imported, so that all nodes can preload them for the next restart."""
 
     run: str
     imports: bytes  # An encoded `worker.process.packages_to_preload.Imports`.
 
 
 class HostsListed(Event, frozen=True, tag="job.hosts"):
-    """The hosts that shall take part from now on, as a script or a file says; appended when that changes."""
+    """Host discovery produced a new list of the hosts that should take part in the job."""
 
     run: str
     hosts: tuple[ListedHost, ...]
-    source: str = ""  # script or file, and the node that read it
+    source: str = ""  # The discovery script or host file, and the node that read it.
 
 
 class JobScaled(Event, frozen=True, tag="job.scaled"):
-    """Somebody asked for another number of active workers in all."""
+    """A request to change the job's total number of active workers, made by a user or in response to an alert."""
 
     workers: int
     reason: str = ""
-    alert: str = ""  # the alert that it follows from, its `incident`; empty: a person asked
+    alert: str = ""  # `Alert.incident` of the alert that caused the request, or empty if a user made it.
 
 
-class DrainAsked(Event, frozen=True, tag="job.drain"):
-    """Take a node or a worker out politely, at a step boundary."""
+class DrainRequested(Event, frozen=True, tag="job.drain"):
+    """A request to gracefully remove a node or worker from the job after the current training step."""
 
     target: str
     reason: str = ""
-    replace: bool = False  # of a worker: it leaves once another one of its node has taken its place in the ring
-    alert: str = ""  # the alert that it follows from, its `incident`; empty: a person asked
+    replace: bool = False  # Whether the worker stays until a replacement on its node has joined the ring.
+    alert: str = ""  # `Alert.incident` of the alert that caused the request, or empty if a user made it.
 
 
-class JobStopAsked(Event, frozen=True, tag="job.stop"):
-    """Stop the whole run: politely (drain all, last checkpoint) or at once."""
+class JobStopRequested(Event, frozen=True, tag="job.stop"):
+    """A request to stop the run, either gracefully with a final checkpoint or immediately."""
 
     reason: str = ""
     at_once: bool = False
 
 
 class JobInexact(Event, frozen=True, tag="job.inexact"):
-    """The run is not exact: a worker whose arithmetic differs takes part, or the script is not reproducible."""
+    """The run is no longer bitwise reproducible.
+
+    Either a worker with different numerics was admitted, or the script is not deterministic.
+    """
 
     run: str
-    worker: str  # whose arithmetic it is; empty: nobody's, the script draws numbers that depend on who computes
+    worker: str  # The worker whose numerics differ. Empty if the script's random numbers depend on the worker.
     incarnation: int
     node: str
-    difference: str  # the first difference, in words
+    difference: str  # Description of the first difference.
 
 
-class JobDoubted(Event, frozen=True, tag="job.doubted"):
-    """A step that a sole worker has committed may be wrong, and nobody can tell: who has it gives up its state."""
+class JobUnverified(Event, frozen=True, tag="job.unverified"):
+    """Reports that a training step committed by a single worker may be corrupt and cannot be verified.
+
+    Workers that have applied the step discard their training state.
+    """
 
     run: str
-    step: int  # the first step in doubt
-    worker: str  # who holds other weights for it
+    step: int  # The first unverified step.
+    worker: str  # The worker that holds different weights for that step.
     reason: str = ""
 
 
-class ChaosAsked(Event, frozen=True, tag="job.chaos"):
-    """Somebody asked for a fault, to see it found; a worker obeys only if the job was submitted with `chaos`."""
+class ChaosRequested(Event, frozen=True, tag="job.chaos"):
+    """A request to inject a fault into a worker. It is ignored unless the job was started with `--allow-chaos`."""
 
     worker: str
     fault: Literal["flip-bit"]
     target: Literal["weights", "moments", "result"] = "weights"
-    """weights: a parameter; moments: a tensor of the optimizer; result: the next result, before it is applied."""
-    at_step: int = -1  # not before this step; -1: at once
-    bit: int = -1  # which bit of all the target's bits, counted from its first byte; -1: one that the worker chooses
+    """The tensors to corrupt: parameters (`weights`), optimizer state (`moments`) or the next all-reduce `result`."""
+    at_step: int = -1  # Earliest step at which to inject the fault. -1 means immediately.
+    bit: int = -1  # Index of the bit to flip, counted from the target's first byte. -1 lets the worker choose.
 
 
 class JobFinished(Event, frozen=True, tag="job.finished"):
-    """The run is over."""
+    """The run has completed, failed or been stopped."""
 
-    run: str
-    outcome: Literal["completed", "failed", "stopped"]
-    reason: str = ""
-    step: int = 0
-    state_hash: str = ""
-    root_worker: str = ""  # where a failure began, if it failed
+    run: str  # ID of the run that ended.
+    outcome: Literal["completed", "failed", "stopped"]  # How the run ended.
+    reason: str = ""  # Human-readable description of why the run ended.
+    step: int = 0  # Number of committed steps, or 0 if no steps were reported.
+    state_hash: str = ""  # Ring mode: hash of the workers' final state, or empty if it is unknown.
+    root_worker: str = ""  # If the run failed, the worker on which the failure originated.

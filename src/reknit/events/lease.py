@@ -1,50 +1,53 @@
-"""Leased shards: pieces of work that any worker takes, in no ring; who has which, and what became of them."""
+"""Events for leased shards, which are independent work items that workers process without a ring."""
 
 from __future__ import annotations
 
 from .common import Event, Part
 
 Spans = tuple[tuple[int, int], ...]
-"""Numbers of shards as ranges `[first, end)`, in ascending order, without overlap."""
+"""Shard numbers as non-overlapping ranges `[first, end)` in ascending order."""
 
 
 class Taken(Part, frozen=True):
-    """Shards that a worker was given together."""
+    """A group of work items (shards) that were assigned to a worker together, with the token of that assignment."""
 
-    token: int  # of the `lease.granted` that gave them: fences off whoever had them before
+    token: int  # Fencing token of the `lease.granted` event, which invalidates earlier holders of the shards.
     shards: Spans
 
 
 class FailedShard(Part, frozen=True):
-    """A shard that could not be done."""
+    """A work item (shard) of `reknit.lease` that a worker failed to process, and the reason."""
 
     number: int
     reason: str
-    token: int = 0  # with which it was held
+    token: int = 0  # Fencing token under which the worker held the shard.
 
 
 class Grant(Part, frozen=True):
-    """The answer to one worker that asked for shards."""
+    """The response to a worker's request for more work items (shards) from `reknit.lease`."""
 
     lease: str
     worker: str
     incarnation: int
-    shards: Spans = ()  # (): there are none any more, or this worker is refused
-    refused: str = ""  # why, in words
-    failed: tuple[FailedShard, ...] = ()  # with the last answer: the first few of those that were set aside
-    set_aside: int = 0  # likewise: how many
+    shards: Spans = ()  # The granted shards. Empty if no shards remain or the worker is rejected.
+    refused: str = ""  # The reason if the worker is rejected.
+    failed: tuple[FailedShard, ...] = ()  # In the final grant, the first few shards that were marked failed.
+    failed_count: int = 0  # In the final grant, the total number of shards that were marked failed.
 
 
 class LeaseGranted(Event, frozen=True, tag="lease.granted"):
-    """Shards are given out. Appended with compare-and-set on the previous one: no shard is given twice."""
+    """Reports that work items (shards) of `reknit.lease` were assigned to workers.
+
+    The event is appended with compare-and-set, so a work item is never assigned to two workers at once.
+    """
 
     run: str
-    token: int  # the number of this event in the job
+    token: int  # Fencing token, which counts the `lease.granted` events of the job.
     grants: tuple[Grant, ...]
 
 
 class ShardsReported(Event, frozen=True, tag="work.reported"):
-    """What a worker has done of its shards since it said so last, and how many it wants now."""
+    """A worker's report of the work items (shards) that it has processed, and its request for more."""
 
     run: str
     lease: str
@@ -52,30 +55,33 @@ class ShardsReported(Event, frozen=True, tag="work.reported"):
     incarnation: int
     done: tuple[Taken, ...] = ()
     failed: tuple[FailedShard, ...] = ()
-    returned: tuple[Taken, ...] = ()  # not begun: the one before them takes long
-    results: int = 0  # how many `results.given` has brought since the last report
-    want: int = 0  # more shards, at most
-    left: bool = False  # it works on this lease no more; what it still held is free
+    returned: tuple[Taken, ...] = ()  # Shards returned unstarted because the worker's current shard is slow.
+    results: int = 0  # Number of results published in `results.given` events since the last report.
+    want: int = 0  # Maximum number of additional shards that the worker requests.
+    left: bool = False  # The worker has stopped working on this lease and releases its remaining shards.
 
 
 class ShardsRequeued(Event, frozen=True, tag="work.requeued"):
-    """Somebody wants shards that were set aside to be tried again."""
+    """A user's request to retry work items (shards) that were marked as failed."""
 
     lease: str
-    shards: tuple[int, ...] = ()  # (): all of them
+    shards: tuple[int, ...] = ()  # The shards to retry. Empty means all failed shards.
     reason: str = ""
 
 
 class ShardResult(Part, frozen=True):
-    """What the script made of a shard."""
+    """The result that the script produced for one work item (shard) of `reknit.lease`."""
 
     number: int
-    token: int  # with which it was held
-    value: bytes  # in the form of `worker/state/value_bytes.py`
+    token: int  # Fencing token under which the worker held the shard.
+    value: bytes  # The result, encoded by `worker/state/value_bytes.py`.
 
 
-class ResultsGiven(Event, frozen=True, tag="results.given"):
-    """Results, before the `work.reported` that says their shards are done; only those count that it is believed for."""
+class ResultsPublished(Event, frozen=True, tag="results.given"):
+    """Contains the results that a worker produced for work items (shards) of `reknit.lease`.
+
+    A result is valid only after the shards service accepts the `work.reported` event that marks its work item as done.
+    """
 
     run: str
     lease: str

@@ -1,4 +1,4 @@
-"""What nodes' agents say of themselves."""
+"""Events about nodes and their agents."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from .common import Event, Member
 
 
 class AgentJoined(Event, frozen=True, tag="node.joined"):
-    """A node's agent is up."""
+    """A node's agent has started and joined the run."""
 
     node: str
     run: str
     host: str
     pid: int
     nproc: int
-    client_id: int = 0  # NATS client id of the agent's connection: ties `$SYS` disconnect notices to the node
+    client_id: int = 0  # The agent's NATS client ID, used to match `$SYS` disconnect advisories to the node.
     labels: dict[str, str] = {}
-    """What the node says of itself, such as rack and zone: the ring goes through one place before it goes on."""
-    gossip: str = ""  # `host:port` at which the agent takes gossip, "" if it takes none
-    identity: str = ""  # what the platform calls the run that this node was started for, "" if it does not say
-    room: int = 0  # workers that its processors, or accelerators, are enough for; 0: not told
-    again: int = 0  # the same agent has said it before, at this sequence of a log that was lost since; 0: it is new
-    probe: str = ""  # `host:port` at which others measure the bandwidth from it; empty: nowhere
+    """Topology labels such as rack and zone. Nodes with the same labels are placed next to each other in the ring."""
+    gossip: str = ""  # `host:port` of the agent's gossip socket, or empty if gossip is off.
+    identity: str = ""  # The scheduler's ID for the run that this node was started for, or empty if unknown.
+    capacity: int = 0  # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
+    again: int = 0  # If republished after the event log was lost, the original sequence number. Otherwise 0.
+    probe: str = ""  # `host:port` of the node's bandwidth probe, or empty if it has none.
 
 
 class NodeReady(Event, frozen=True, tag="node.ready"):
-    """A node runs no ranks, and has one idle process for each rank that it can start (restart mode)."""
+    """Reports that a node is ready to start its ranks in restart mode, with one idle process waiting for each rank."""
 
     node: str
     run: str
@@ -35,27 +35,30 @@ class NodeReady(Event, frozen=True, tag="node.ready"):
 
 
 class AgentLeft(Event, frozen=True, tag="node.left"):
-    """A node's agent goes or is gone; its workers ended before it."""
+    """A node's agent is exiting or has been lost. The node's workers have already exited."""
 
     node: str
     reason: str = ""
     arrival: int = 0
-    """Sequence of the `node.joined` that this is the end of, where somebody else says it; 0: the newest."""
-    joined: int = 0  # the same where the agent says it itself; 0: not told
-    swept: bool = False  # its guard says it, which kills all that is left of the node
+    """If another process reports the agent's exit, the sequence number of its `node.joined` event; 0 for the latest."""
+    joined: int = 0  # Sequence number of the matching `node.joined` if the agent reports its own exit, or 0.
+    swept: bool = False  # Published by the agent's subreaper, which kills the node's remaining processes.
     done: bool = False
-    """It had nothing more to do: the run is over, or its scripts are. Else it was asked to leave, or is lost."""
+    """True if the run or the node's scripts have finished. False if the node was asked to leave or was lost."""
     lost: bool = False  # Membership published this event because the agent and all its workers are unresponsive.
 
 
-class NodeHeld(Event, frozen=True, tag="node.held"):
-    """New workers of a node are kept out of the world for a while; those that are in stay. Said by membership."""
+class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):
+    """Reports that a node is quarantined because it has repeatedly failed or rejoined the job.
+
+    New workers on the node are not admitted until the quarantine ends. Workers that are already in the job stay.
+    """
 
     node: str
     run: str
     cause: Literal["flapping", "failing"]
-    """flapping: the node comes and goes; failing: its workers fail again and again."""
-    until: float  # seconds since the epoch by the broker's clock
-    seconds: float = 0.0  # how long it lasts in all
-    count: int = 0  # how often it came back, or failed
+    """`flapping` if the node repeatedly leaves and rejoins, or `failing` if its workers fail repeatedly."""
+    until: float  # End of the quarantine, as Unix time on the broker's clock.
+    seconds: float = 0.0  # Total duration of the quarantine.
+    count: int = 0  # Number of rejoins or failures that caused the quarantine.
     reason: str = ""

@@ -1,4 +1,4 @@
-"""What the ring says of itself: links that break, are made, and go on."""
+"""Events that workers publish when the all-reduce ring breaks, is rebuilt and recovers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .common import Event
 
 
 class RingBroken(Event, frozen=True, tag="ring.broken"):
-    """A ring link failed under the worker."""
+    """Reports that a worker's connection to a neighbor in the all-reduce ring has failed."""
 
     worker: str
     incarnation: int
@@ -17,38 +17,45 @@ class RingBroken(Event, frozen=True, tag="ring.broken"):
     peer: str
     side: Literal["previous", "next"]
     error: str = ""
-    unmade: bool = False  # the link could not be made at all; False: it was made, and then it broke
+    unmade: bool = False  # True if the connection could not be established, and False if it broke later.
     diverged: bool = False  # The worker closed the link itself because a digest did not match.
 
 
 class RingLinked(Event, frozen=True, tag="ring.linked"):
-    """Ring linked and roll call done, as this worker saw it."""
+    """Reports that a worker has connected to its all-reduce ring neighbors and agreed with them on how to resume."""
 
     worker: str
     incarnation: int
     generation: int
     step: int
     link_seconds: float = 0.0
-    roll_call_seconds: float = 0.0
+    handshake_seconds: float = 0.0
     decision: str = ""
-    """The roll call's decision in words: furthest result, what is sent again, orphaned slots and who takes them."""
+    """A description of the recovery plan: which all-reduce results are resent, and which micro-batches are recomputed.
+    """
 
 
 class RingRecovered(Event, frozen=True, tag="ring.recovered"):
-    """First step committed in a new generation (published by the worker that owns slot 0)."""
+    """Reports that training has resumed: the workers committed their first step after a membership change.
+
+    The worker that computes the first micro-batch of the step publishes this event.
+    """
 
     worker: str
     generation: int
     step: int
-    seconds: float  # from this worker's first notice of the break to the commit
-    computed_again: int = 0  # slots that the roll call had orphaned
+    seconds: float  # Time from when this worker detected the failure until the commit.
+    computed_again: int = 0  # Number of micro-batches that had to be recomputed.
 
 
 class RingRepaired(Event, frozen=True, tag="ring.repaired"):
-    """No new world came after a death: the others have closed the ring themselves, and committed a step in it."""
+    """Reports that the surviving workers bypassed a failed worker and committed a training step on their own.
 
-    worker: str  # who tells: the owner of slot 0
+    This happens when the membership service does not respond to the failure, for example because the broker is down.
+    """
+
+    worker: str  # The publishing worker, which owns slot 0.
     generation: int
-    without: tuple[str, ...]  # the dead, as their agents told
+    without: tuple[str, ...]  # The failed workers, as reported by their agents.
     step: int
-    seconds: float  # from this worker's first notice of the break to the commit
+    seconds: float  # Time from when this worker detected the failure until the commit.

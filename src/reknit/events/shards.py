@@ -1,4 +1,4 @@
-"""Who computes what, and which steps are committed."""
+"""Events for the assignment of micro-batches to workers and for committed steps."""
 
 from __future__ import annotations
 
@@ -6,61 +6,72 @@ from .common import Event, Part, Range, SlotNotFinite
 
 
 class ShardsPlanned(Event, frozen=True, tag="shards.planned"):
-    """Who computes which slots in steps that begin under (generation, version)."""
+    """Announces which micro-batches of each training step each worker computes.
+
+    The assignment applies to the steps that start with the same `generation` and `version`.
+    """
 
     generation: int
     version: int
     slots: int
-    ranges: tuple[Range, ...]  # in ring order, contiguous, covering [0, slots)
+    ranges: tuple[Range, ...]  # Contiguous ranges in ring order that cover `[0, slots)`.
     reason: str = ""
     speeds: dict[str, float] = {}
-    """Worker -> how fast it was measured to compute, where the split follows from that; 1: as most do."""
+    """Each worker's measured relative speed, if the assignment is based on speed. A typical worker has 1.0."""
 
 
 class StepsCommitted(Event, frozen=True, tag="shards.committed"):
-    """Ledger records of steps [first, last], all with the same owners; published by the worker that owns slot 0."""
+    """Reports that the training steps `first` to `last` (inclusive) completed with the same micro-batch assignment.
 
-    run: str
-    first: int
-    last: int
-    generation: int
-    ranges: tuple[Range, ...]  # who computed which slots (after orphans were taken over); must cover [0, slots)
-    slots: int
+    These events record which samples each step used. The worker that computes the first micro-batch publishes them.
+    """
+
+    run: str  # ID of the run that committed the steps.
+    first: int  # Index of the first of these steps. The steps of a run are numbered from 0.
+    last: int  # Index of the last of these steps (inclusive).
+    generation: int  # Generation of the membership that committed the steps.
+    ranges: tuple[Range, ...]  # The slots that each worker computed, including after recovery. Covers `[0, slots)`.
+    slots: int  # Number of slots (micro-batches) per step, across all workers.
     chains: tuple[int, ...] = ()
-    """One 64-bit result chain a step: chain[t] = xxh3(chain[t-1], reduced result of t). Equal on all workers."""
-    loss: float | None = None  # global mean loss of the last of these steps
-    computed_again: int = 0
+    """One 64-bit rolling hash per step, which covers all all-reduce results so far and is equal on all workers."""
+    loss: float | None = None  # Mean loss of the last of these steps, over all micro-batches.
+    computed_again: int = 0  # Number of micro-batches in these steps that were recomputed after a failure.
     accumulated: tuple[int, ...] = ()
-    """Those after which no optimizer stepped: their gradient is added to that of the next step."""
+    """The steps without an optimizer update, whose gradients were accumulated into the next step."""
     compared: int = 0
-    """Slots of these steps that two workers computed from their own data, to equal micro-batches and gradients."""
+    """The number of micro-batches in these steps that a second worker recomputed as a check, with identical results."""
     times: dict[int, int] = {}
-    """How many of these steps took how long, commit to commit, by the classes of `sampling.step_times`; the first
-    step of a world is in none."""
-    seconds: float = 0.0  # what those took in all
-    metrics: dict[str, float] = {}  # global means of what the script logged in the last of these steps
-    dead: int = 0  # members of the generation that its ring was closed over (`ring.repaired`): more is later
-    orders: tuple[OrderDrawn, ...] = ()  # of the epochs that begin in these steps, if a sampler draws them
+    """A histogram of step durations, which maps each bucket of `sampling.step_time_histogram` to a number of steps.
+
+    The first step after a membership change is not counted.
+    """
+    seconds: float = 0.0  # Total duration of the steps that are counted in `times`.
+    metrics: dict[str, float] = {}  # Global means of the metrics that the script logged in the last step.
+    dead: int = 0  # Number of failed members that the ring bypassed (`ring.repaired`). Orders events in a generation.
+    orders: tuple[OrderDrawn, ...] = ()  # The script's sampler orders for the epochs that start in these steps.
 
 
 class OrderDrawn(Part, frozen=True):
-    """The sample order that the script's sampler drew for one epoch."""
+    """A summary of the sample order that the script's sampler produced for one epoch."""
 
-    run: str
-    epoch: int
-    worker: str
-    digest: int  # of the whole order: equal on all workers
-    batches: int  # micro-batches in it
-    samples: int  # samples in them, repeated ones counted each time
-    distinct: int  # different ones among them; -1: not known
+    run: str  # ID of the run.
+    epoch: int  # Index of the epoch, starting at 0.
+    worker: str  # The worker that reported the order.
+    digest: int  # Digest of the whole order, equal on all workers.
+    batches: int  # Number of micro-batches in the epoch.
+    samples: int  # Number of samples in the epoch, including repeats.
+    distinct: int  # Number of distinct samples, or -1 if unknown.
 
 
 class StepNotFinite(Event, frozen=True, tag="shards.not_finite"):
-    """A step's gradient or loss holds NaN or Inf, and where from; at most one a second, by the owner of slot 0."""
+    """Reports that the gradient or loss of a training step contains NaN or Inf.
+
+    The worker that computes the first micro-batch publishes this event at most once per second.
+    """
 
     run: str
     step: int
     generation: int
     slots: tuple[SlotNotFinite, ...]
-    loss: float | None = None  # global mean loss of the step
-    steps: int = 1  # how many such steps there were since the event before, this one included
+    loss: float | None = None  # Mean loss of the step over all micro-batches.
+    steps: int = 1  # Number of non-finite steps since the previous event, including this step.

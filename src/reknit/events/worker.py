@@ -1,4 +1,4 @@
-"""The life of one worker process, from its start to its end."""
+"""Events in the lifecycle of a worker process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .common import Event, RankError, Terms
 
 
 class WorkerStarted(Event, frozen=True, tag="worker.started"):
-    """The agent forked a worker process; it is not in any world yet."""
+    """The agent forked a worker process, which has not been admitted to the job yet."""
 
     worker: str
     incarnation: int
@@ -18,7 +18,7 @@ class WorkerStarted(Event, frozen=True, tag="worker.started"):
 
 
 class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
-    """The worker is ready to take part: model built, address bound, terms known."""
+    """A worker's request to join the job, sent after it has built its model and opened its all-reduce port."""
 
     worker: str
     incarnation: int
@@ -28,53 +28,58 @@ class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
     address: str
     terms: Terms
     has_state_of: int = -1
-    """The step whose weights this worker already holds (a member that was evicted and comes back), -1: none."""
-    client_id: int = 0  # NATS client id of the worker's connection
+    """The step whose weights the worker already holds if it rejoins after an eviction, or -1."""
+    client_id: int = 0  # NATS client ID of the worker's connection.
 
 
 class WorkerDying(Event, frozen=True, tag="worker.dying"):
-    """The kernel has begun to end the process: certain evidence. `worker.exited` follows with its status."""
+    """The kernel has started to terminate a worker process, which is conclusive evidence of its exit.
+
+    A `worker.exited` event with the exit status follows.
+    """
 
     worker: str
     incarnation: int
     node: str
     pid: int
-    expected: bool = False  # true after a drain or stop
+    expected: bool = False  # True if the exit follows a drain or stop request.
     others: dict[str, int] = {}
-    """Worker -> pid: processes of the node that were sent SIGKILL too. Each is told of by an event of its own as well,
-    but that takes its time, and one world shall do for all of them."""
+    """The PIDs of the other workers on the node that also received SIGKILL, by worker name.
+
+    Each of them gets its own event later. Listing them here lets one membership change remove them all.
+    """
 
 
 class WorkerExited(Event, frozen=True, tag="worker.exited"):
-    """The agent reaped the process: certain evidence."""
+    """A worker process has exited, and its agent has collected the exit status."""
 
     worker: str
     incarnation: int
     node: str
     pid: int
-    code: int = 0  # exit status, or minus the signal's number
+    code: int = 0  # Exit code, or the negative signal number.
     signal: str = ""
     out_of_memory: bool = False
     stderr_tail: str = ""
     seconds_alive: float = 0.0
     last_step: int = -1
-    expected: bool = False  # true after a finish, drain or stop
-    log: str = ""  # path of the worker's log on its node
+    expected: bool = False  # True if the worker had finished, or was asked to drain or stop.
+    log: str = ""  # Path of the worker's log file on its node.
     error: RankError | None = None  # Restart mode: the exception that the rank raised before it was asked to stop.
 
 
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):
-    """The user's script raised."""
+    """A worker failed, typically because the user's script raised an exception."""
 
-    worker: str
-    incarnation: int
-    error: str
-    traceback: str
-    step: int = -1
-    slot: int = -1
-    samples: tuple[int, ...] = ()
+    worker: str  # ID of the worker that failed.
+    incarnation: int  # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
+    error: str  # One-line description of the failure.
+    traceback: str  # Python traceback or stack of the failed worker. May be empty.
+    step: int = -1  # Ring mode: the step in which the worker failed, or -1 if unknown.
+    slot: int = -1  # Ring mode: the index of the micro-batch that the worker was computing, or -1 if there was none.
+    samples: tuple[int, ...] = ()  # Ring mode: dataset indices of the samples in that micro-batch, or empty if unknown.
     rank: int = -1
-    """Restart mode: the rank whose failure ended the attempt. Membership publishes one such event per attempt."""
+    """In restart mode, the rank whose failure caused all ranks to stop. One such event is published per restart."""
     signature: str = ""  # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
     fatal: bool = False  # Restart mode: the failure ends the run.
     error_type: str = ""  # Ring mode: the name of the exception's class, or empty if there was no exception.
@@ -82,35 +87,41 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
-    """The worker takes shards of a lease from now on; the first one to say so in a run opens it."""
+    """Reports that a worker has started to process the work items of a `reknit.lease` loop.
+
+    The first such event in a run creates the lease.
+    """
 
     worker: str
     incarnation: int
     node: str
     run: str
     lease: str
-    shards: int = 0  # of one epoch
+    shards: int = 0  # Number of shards per epoch.
     epochs: int = 1
-    size: int = 1  # items a shard
-    items: int = 0  # in the source
-    source: str = ""  # digest of the items and their order, as far as they can be compared; "": they cannot
-    tries: int = 3  # failures after which a shard is set aside
-    over: bool = False  # the loop over its shards has come to its end: what follows is the script's own
+    size: int = 1  # Number of items per shard.
+    items: int = 0  # Total number of items in the source.
+    source: str = ""  # Digest of the items and their order, or empty if they cannot be hashed.
+    tries: int = 3  # Number of failed attempts after which a shard is marked failed.
+    over: bool = False  # True once the worker's loop over the shards has ended.
 
 
 class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
-    """The worker asks to be planned out (drain, SIGTERM); it goes on computing until it is out of the world."""
+    """A worker's request to leave the job gracefully, after `reknit drain` or SIGTERM.
+
+    The worker keeps training until it is removed.
+    """
 
     worker: str
     incarnation: int
     reason: str = ""
-    idle: bool = False  # true: it has no slots any more; the next world is made without it
+    idle: bool = False  # True once the worker has no micro-batches left, so the next generation can exclude it.
     unsaved: bool = False
-    """It holds steps that no checkpoint has: a world that waits for more nodes runs on until one has them."""
+    """Whether the worker has steps that no checkpoint contains. If so, the job saves them before it pauses."""
 
 
 class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):
-    """A learner has applied every result: it is current and may be given slots."""
+    """Reports that a joining worker has received the current training state and can be assigned micro-batches."""
 
     worker: str
     incarnation: int
@@ -120,7 +131,7 @@ class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):
 
 
 class WorkerFinished(Event, frozen=True, tag="worker.finished"):
-    """The worker left the step loop with the last step applied."""
+    """A worker has applied the last step and left the training loop."""
 
     worker: str
     incarnation: int
@@ -130,20 +141,21 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
 
 
 class WorkerStuck(Event, frozen=True, tag="worker.stuck"):
-    """The agent sees that a process does not run (stopped, uninterruptible) although it exists."""
+    """The agent found that a worker process is stopped or in uninterruptible sleep."""
 
     worker: str
     incarnation: int
     node: str
     state: str
-    """Process state letter of the kernel and its meaning: `T stopped`, `D uninterruptible`; `R running` clears it."""
+    """The kernel process state: `T stopped` or `D uninterruptible`. `R running` means that the worker has resumed."""
     seconds: float = 0.0
 
 
 class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
-    """A worker held other bits than the others; nothing it computed with them was committed.
+    """Reports that a worker's state or results differ from those of the other workers.
 
-    It learns anew; one with other data, or that computes other gradients, is refused.
+    Nothing that was computed from the diverged state is committed. The worker copies the correct state from another
+    worker, unless its data or gradients differ, in which case it is removed from the job.
     """
 
     worker: str
@@ -152,25 +164,35 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     generation: int
     step: int
     what: Literal["result", "weights", "state", "data", "gradient"]
-    """result: of that step, by its chain; weights: those the step was computed with; state: after the last step;
-    data: other samples under the same numbers; gradient: another one from equal samples and weights."""
+    """The kind of value in which this worker differs from the other workers.
+
+    * `result`: the step's all-reduce result, according to its rolling hash.
+    * `weights`: the weights with which the step was computed.
+    * `state`: the state after the last step.
+    * `data`: the samples at the same dataset indices.
+    * `gradient`: the gradient for the same samples and weights.
+    """
     digest: int
-    right: int  # the others' digest
+    right: int  # The digest that the other workers have.
     by: Literal["majority", "own", "script"] = "majority"
-    """majority: more than half of the others agree; own: a result changed while the worker stored it;
-    script: the others agree, and so many weights differ that the script must be the cause."""
-    observer: str = ""  # the worker that tells it
+    """How the divergence was attributed to this worker.
+
+    * `majority`: more than half of the other workers agree with each other.
+    * `own`: a result changed while it was in this worker's memory.
+    * `script`: the other workers agree, and so many weights differ that the script must be the cause.
+    """
+    observer: str = ""  # The worker that reported the divergence.
 
 
 class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):
-    """Membership dialled the worker's address after a hint that it is gone."""
+    """Reports that the membership service could not open a TCP connection to a worker that may have failed."""
 
     worker: str
     incarnation: int
     address: str
     refused: bool = False
-    """True: nobody listens there any more, so the process is gone; False: no answer, which alone proves nothing."""
+    """True if the connection was refused, which proves that the process has exited. A timeout is inconclusive."""
     lost: bool = False
-    """Of one outside the world: neither it nor its agent was heard for a minute either, so it is taken for gone."""
+    """Whether the worker is presumed lost: it is not a member, and it and its agent sent no heartbeat for a minute."""
     error: str = ""
     observer: str = ""

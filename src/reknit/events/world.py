@@ -1,4 +1,4 @@
-"""Who takes part: decided by the membership service."""
+"""Events that the membership service publishes to define which workers take part in a job."""
 
 from __future__ import annotations
 
@@ -8,45 +8,59 @@ from .common import Event, Evidence, Member
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):
-    """The whole world. Appended with compare-and-set on the previous one: exactly one world can follow another."""
+    """Announces a change in the set of workers that take part in a job.
 
-    generation: int
-    run: str
+    The event lists all current workers and increments the generation number. It is appended with compare-and-set on the
+    previous `world.changed` event, so each generation has exactly one successor.
+    """
+
+    generation: int  # Number of this membership. It increases by one with each membership change.
+    run: str  # ID of the run that this membership belongs to.
     status: Literal["running", "paused", "finished"]
-    members: tuple[Member, ...] = ()  # in ring order
-    reason: str = ""
-    evidence: tuple[Evidence, ...] = ()
-    decided_by: str = ""
-    removed: tuple[str, ...] = ()
-    added: tuple[str, ...] = ()
-    awaiting: str = ""  # when paused: what is missing, in words
-    leaving: tuple[str, ...] = ()  # members that shall get no slots from the next plan on
-    restarts: int = 0  # job-wide restarts after failures so far
+    """Whether the members train (`running`), wait for more workers (`paused`), or have ended the run (`finished`)."""
+    members: tuple[Member, ...] = ()  # The workers of this generation, in ring order.
+    reason: str = ""  # Human-readable description of the cause of the change.
+    evidence: tuple[Evidence, ...] = ()  # The observations that caused the change.
+    decided_by: str = ""  # ID of the membership service instance that published the event.
+    removed: tuple[str, ...] = ()  # IDs of the workers that were removed since the previous generation.
+    added: tuple[str, ...] = ()  # IDs of the workers that were added since the previous generation.
+    awaiting: str = ""  # If the job is paused, a description of what it is waiting for.
+    leaving: tuple[str, ...] = ()  # Members that are draining and get no micro-batches in the next assignment.
+    restarts: int = 0  # Total number of restarts after failures so far.
     planned: bool = False
-    """Nobody of the world before is lost: who is linked in that one finishes its step there and goes over at a step
-    boundary. False: the links of the world before are dead or in doubt."""
-    apart: tuple[str, ...] = ()
-    """Those of `removed` that live and were put out because no ring with them could be linked."""
+    """Whether the membership changed gracefully, that is, without losing a worker to a failure.
+
+    If true, the workers finish their current step before they switch to the new all-reduce ring. If false, the
+    connections of the old ring may be broken.
+    """
+    partitioned: tuple[str, ...] = ()
+    """The workers in `removed` that are alive, but were evicted because the ring could not connect to them."""
     mode: Literal["restart", "ring"] = "ring"
-    """In restart mode, a running world starts an attempt with `members` in rank order, and a paused world stops it."""
+    """The recovery mode of the run.
+
+    In restart mode, the status `running` starts all ranks in the order of `members`, and `paused` stops them.
+    """
     first_generation: int = 1
-    """In ring mode, no generation of this run before this number was running, so none of them has committed a step."""
+    """In ring mode, the earliest generation in which this run can have committed a training step."""
 
 
 class TargetsSet(Event, frozen=True, tag="world.targets"):
-    """How many workers each node shall keep. Appended with compare-and-set on the previous one; the world stays."""
+    """The membership service set the desired number of workers per node, without changing the membership.
+
+    The event is appended with compare-and-set on the previous `world.targets` event.
+    """
 
     run: str
     targets: dict[str, int] = {}
-    """Node -> number of workers that its agent shall keep alive; a node that is not named keeps what it has."""
+    """Maps nodes to the number of workers that their agents should run. Unlisted nodes keep their current number."""
     reason: str = ""
     decided_by: str = ""
     spares: int = 0
-    """How many of the job's workers are spares: where fewer are kept, so many spares stay, and actives go first."""
+    """Number of the job's workers that are spares. Scaling down removes active workers first and keeps these."""
 
 
 class WorkerRefused(Event, frozen=True, tag="world.refused"):
-    """A worker or node is not let in, and why; the agent does not retry it blindly."""
+    """Reports that a worker or node was not admitted to the job. If `final` is true, it does not try again."""
 
     worker: str
     incarnation: int

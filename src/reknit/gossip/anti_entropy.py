@@ -1,4 +1,4 @@
-"""Anti-entropy: two views are compared part by part, and what is held of the parts that differ is sent in full."""
+"""Anti-entropy for the gossip protocol: two nodes compare hashes of their member lists and exchange differences."""
 
 from __future__ import annotations
 
@@ -10,87 +10,95 @@ from typing import Final
 from reknit.config.address import Address
 
 from .dissemination import UpdateHandler
-from .members import PARTS, Rumour
+from .members import BUCKETS, MemberUpdate
 from .messages import Ping, Sync
-from .outbox import Outgoing
+from .outbox import Outbox
 
-AT_ONCE: Final = 64  # packets sent in answer to one comparison at most: what a socket's buffer takes
+MAX_BATCHES: Final = 64  # Maximum number of packets in reply to one comparison, which a socket buffer can hold.
 
 
-def differing(mine: tuple[int, ...], theirs: tuple[int, ...]) -> frozenset[int]:
-    """Return the parts in which two views differ; none if the sums make no sense."""
-    if len(theirs) != PARTS:
+def differing(own: tuple[int, ...], theirs: tuple[int, ...]) -> frozenset[int]:
+    """Return the indices of the hash buckets in which two member lists differ; empty if the peer's are malformed."""
+    if len(theirs) != BUCKETS:
         return frozenset()
-    return frozenset(i for i in range(PARTS) if mine[i] != theirs[i])
+    return frozenset(i for i in range(BUCKETS) if own[i] != theirs[i])
 
 
-def batches(held: Iterable[Rumour], room: int, chance: random.Random) -> Iterator[tuple[Rumour, ...]]:
-    """Yield statements in batches of so many bytes, at most `AT_ONCE` of them, beginning at a drawn place."""
-    everything = list(held)
-    start = chance.randrange(len(everything)) if everything else 0
-    batch: list[Rumour] = []
+def batches(known: Iterable[MemberUpdate], budget: int, rng: random.Random) -> Iterator[tuple[MemberUpdate, ...]]:
+    """Split membership updates into batches of at most `budget` bytes, starting at a random update.
+
+    At most `MAX_BATCHES` batches are yielded.
+    """
+    everything = list(known)
+    start = rng.randrange(len(everything)) if everything else 0
+    batch: list[MemberUpdate] = []
     size = sent = 0
-    for rumour in (*everything[start:], *everything[:start]):
-        if size + rumour.size > room:
+    for update in (*everything[start:], *everything[:start]):
+        if size + update.size > budget:
             yield tuple(batch)
             batch, size, sent = [], 0, sent + 1
-            if sent == AT_ONCE:
+            if sent == MAX_BATCHES:
                 return
-        batch.append(rumour)
-        size += rumour.size
+        batch.append(update)
+        size += update.size
     if batch:
         yield tuple(batch)
 
 
-class Syncing:
-    """One node's comparisons with others, and its knocks where a half that was cut off may be."""
+class AntiEntropy:
+    """Synchronizes the local list of cluster members with other nodes, and reconnects after network partitions."""
 
-    def __init__(self, outgoing: Outgoing, hearsay: UpdateHandler) -> None:
-        self._outgoing = outgoing
-        self._view = outgoing.view
-        self._hearsay = hearsay
+    def __init__(self, outbox: Outbox, handler: UpdateHandler) -> None:
+        self._outbox = outbox
+        self._view = outbox.view
+        self._handler = handler
         self._seeds: list[Address] = []
         self._synced = -math.inf
 
-    def meet(self, addresses: Iterable[Address]) -> None:
-        """Get to know members at these addresses: those that nobody known listens at are knocked at."""
+    def join(self, addresses: Iterable[Address]) -> None:
+        """Join the gossip cluster by contacting the nodes at these addresses, unless they are already known."""
         for address in addresses:
-            if address == self._outgoing.me.address or address in self._seeds:
+            if address == self._outbox.me.address or address in self._seeds:
                 continue
             self._seeds.append(address)
             if self._view.named_at(address) is None:
-                self._knock(address)
+                self._contact(address)
 
     def compare(self, name: str, digest: int, now: float) -> None:
-        """Two views: if they differ and no news is on its way that explains it, exchange what differs."""
-        hearsay, least = self._hearsay, self._outgoing.preset.sync
+        """Start synchronizing member lists with a peer if the hash of its list differs from the local one.
+
+        Nothing is sent while recent updates, which may still be spreading, could explain the difference.
+        """
+        handler, min_interval = self._handler, self._outbox.preset.sync
         if digest == self._view.digest:
-            hearsay.settled = True
-        elif now - self._synced >= least and (not hearsay.settled or now - hearsay.news >= least):
+            handler.settled = True
+        elif now - self._synced >= min_interval and (
+            not handler.settled or now - handler.last_update_at >= min_interval
+        ):
             self._synced = now
-            self._outgoing.send(name, (Sync(self._view.sums()),), hearsay.mine)
+            self._outbox.send(name, (Sync(self._view.sums()),), handler.own_update)
 
     def answer(self, name: str, source: Address, sync: Sync) -> None:
-        """Send what differs from the view that a member has sent."""
-        mine = self._view.sums()
-        differ = differing(mine, sync.sums)
+        """Reply to a peer's sync request with the parts of the local member list that differ from the peer's."""
+        own = self._view.sums()
+        differ = differing(own, sync.sums)
         if not sync.answer:
-            self._outgoing.answer(name, source, Sync(mine, answer=True))
-        held = self._view.parts(differ) if differ else ()
-        for batch in batches(held, self._outgoing.room(name), self._outgoing.chance):
-            self._outgoing.post_rumours(source, name, batch)
+            self._outbox.answer(name, source, Sync(own, answer=True))
+        known = self._view.parts(differ) if differ else ()
+        for batch in batches(known, self._outbox.budget(name), self._outbox.rng):
+            self._outbox.post_updates(source, name, batch)
 
     def reconnect(self) -> None:
-        """Knock at one who is held for dead, or at a seed where nobody known listens: halves find each other again."""
-        doors: list[Rumour | Address] = [*self._view.lost()]
-        doors += [s for s in self._seeds if self._view.named_at(s) is None]
-        if not doors:
+        """Contact a random dead node or unreached bootstrap address, so that a partitioned cluster can merge again."""
+        targets: list[MemberUpdate | Address] = [*self._view.lost()]
+        targets += [s for s in self._seeds if self._view.named_at(s) is None]
+        if not targets:
             return
-        door = self._outgoing.chance.choice(doors)
-        if isinstance(door, Rumour):
-            self._outgoing.send(door.name, (Ping(0, self._view.digest),), door)
+        target = self._outbox.rng.choice(targets)
+        if isinstance(target, MemberUpdate):
+            self._outbox.send(target.name, (Ping(0, self._view.digest),), target)
         else:
-            self._knock(door)
+            self._contact(target)
 
-    def _knock(self, address: Address) -> None:
-        self._outgoing.post(address, "", (Sync(self._view.sums()),), self._hearsay.mine)
+    def _contact(self, address: Address) -> None:
+        self._outbox.post(address, "", (Sync(self._view.sums()),), self._handler.own_update)

@@ -1,70 +1,73 @@
-"""Rumours on their way: one a member, the least told and newest first, each told a bounded number of times."""
+"""The queue of membership updates to broadcast, modeled on memberlist's `TransmitLimitedQueue`."""
 
 from __future__ import annotations
 
 import math
 
-from .members import Rumour
+from .members import MemberUpdate
 
 
-class Spread:
-    """The rumours that this node still tells others."""
+class BroadcastQueue:
+    """A queue of membership updates to gossip. It holds one update per node and sends each a limited number of times.
+
+    Updates with the fewest transmissions are sent first, and among those the latest.
+    """
 
     def __init__(self, multiple: int) -> None:
         self._multiple = multiple
-        # how often it was told -> name -> rumour and its bytes, newest last
-        self._levels: list[dict[str, tuple[Rumour, int]]] = [{}]
+        # Indexed by transmit count. Each level maps a member's name to its update and size, with the latest last.
+        self._levels: list[dict[str, tuple[MemberUpdate, int]]] = [{}]
         self._level: dict[str, int] = {}
 
     def __len__(self) -> int:
-        """How many rumours are on their way."""
+        """Return the number of membership updates that are waiting to be gossiped."""
         return len(self._level)
 
     def __contains__(self, name: str) -> bool:
-        """True if a rumour about this member is on its way."""
+        """Return whether a membership update about the named node is waiting to be gossiped."""
         return name in self._level
 
-    def tell(self, rumour: Rumour) -> None:
-        """Begin to tell it, instead of what was told of the same member before."""
-        self.drop(rumour.name)
-        self._levels[0][rumour.name] = rumour, rumour.size
-        self._level[rumour.name] = 0
+    def enqueue(self, update: MemberUpdate) -> None:
+        """Queue a membership update for gossiping, replacing any earlier update about the same node."""
+        self.drop(update.name)
+        self._levels[0][update.name] = update, update.size
+        self._level[update.name] = 0
 
     def drop(self, name: str) -> None:
-        """Tell nothing of this member any more."""
+        """Remove the queued membership update about the named node, if any."""
         level = self._level.pop(name, None)
         if level is not None:
             del self._levels[level][name]
 
-    def take(self, room: int, size: int, first: Rumour | None = None) -> tuple[Rumour, ...]:
-        """Return what fits into `room` bytes, told once more now; `first` goes along in any case, and is not counted.
+    def take(self, budget: int, size: int, first: MemberUpdate | None = None) -> tuple[MemberUpdate, ...]:
+        """Return queued membership updates for one packet, up to `budget` bytes, and count them as sent once more.
 
-        The number of members, `size`, says how often a rumour is told.
+        `first` takes priority and is not counted. The cluster size `size` determines the retransmit limit.
         """
-        taken: list[Rumour] = []
-        if first is not None and first.size <= room:
+        taken: list[MemberUpdate] = []
+        if first is not None and first.size <= budget:
             taken.append(first)
-            room -= first.size
+            budget -= first.size
         if not self._level:
             return tuple(taken)
         limit = self._multiple * max(1, math.ceil(math.log10(size + 1)))
-        moved: list[tuple[int, tuple[Rumour, int]]] = []
-        for told, level in enumerate(self._levels):
-            for held in reversed(level.values()):
-                if held[1] > room:
+        moved: list[tuple[int, tuple[MemberUpdate, int]]] = []
+        for transmits, level in enumerate(self._levels):
+            for entry in reversed(level.values()):
+                if entry[1] > budget:
                     break
-                room -= held[1]
-                moved.append((told, held))
-        for told, held in reversed(moved):
-            name = held[0].name
-            del self._levels[told][name]
-            if told + 1 >= limit:
+                budget -= entry[1]
+                moved.append((transmits, entry))
+        for transmits, entry in reversed(moved):
+            name = entry[0].name
+            del self._levels[transmits][name]
+            if transmits + 1 >= limit:
                 del self._level[name]
             else:
-                if told + 1 == len(self._levels):
+                if transmits + 1 == len(self._levels):
                     self._levels.append({})
-                self._levels[told + 1][name] = held
-                self._level[name] = told + 1
+                self._levels[transmits + 1][name] = entry
+                self._level[name] = transmits + 1
             if first is None or name != first.name:
-                taken.append(held[0])
+                taken.append(entry[0])
         return tuple(taken)

@@ -23,33 +23,33 @@ from reknit.runtime.errors import WireError
 
 from .messages import Packet
 
-MOST: Final = 1400  # bytes of a datagram
+MAX_DATAGRAM: Final = 1400  # Maximum datagram size in bytes.
 _MAGIC: Final = b"RKG2"
 _TWO_TAGS: Final = b"RKGR"
 _HEAD: Final = struct.Struct(">4s16sQ")
 _TAG: Final = 16
-SEAL: Final = _HEAD.size + _TAG  # bytes that sealing adds
-WIDTH: Final = 1024  # datagrams that may overtake one another
-SENDERS: Final = 16384  # processes remembered; the one that was silent longest is forgotten first
+OVERHEAD: Final = _HEAD.size + _TAG  # Bytes added by the header and the authentication tag.
+REPLAY_WINDOW: Final = 1024  # Size of the replay window, which limits how far datagrams can be reordered.
+SENDERS: Final = 16384  # Maximum number of replay windows. The least recently used window is dropped first.
 
 
-class Replay:
-    """Windows of all senders."""
+class ReplayFilter:
+    """Detects replayed datagrams with one sliding window per sender."""
 
     def __init__(self) -> None:
-        self._windows: dict[bytes, tuple[int, int]] = {}  # sender -> (highest counter, bits of those below it)
+        self._windows: dict[bytes, tuple[int, int]] = {}  # Highest counter and bitmap of seen counters, by sender.
 
     def fresh(self, sender: bytes, counter: int) -> bool:
-        """Return True if this datagram was not opened before, and remember it; False too if it is too old to tell."""
+        """Record a datagram's sequence number, and return False if the datagram is a replay or too old to check."""
         highest, bits = self._windows.pop(sender, (-1, 0))
         ahead = counter - highest
         if ahead > 0:
-            bits = ((bits << ahead) | 1) & ((1 << WIDTH) - 1) if ahead < WIDTH else 1
+            bits = ((bits << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1) if ahead < REPLAY_WINDOW else 1
             self._windows[sender] = counter, bits
         else:
-            bit = 1 << min(-ahead, WIDTH)  # a datagram of last month must not make a number of gigabytes
-            self._windows[sender] = highest, bits | bit if -ahead < WIDTH else bits
-            if -ahead >= WIDTH or bits & bit:
+            bit = 1 << min(-ahead, REPLAY_WINDOW)  # Limit the shift, or a very old counter would create a huge integer.
+            self._windows[sender] = highest, bits | bit if -ahead < REPLAY_WINDOW else bits
+            if -ahead >= REPLAY_WINDOW or bits & bit:
                 return False
         if len(self._windows) > SENDERS:
             del self._windows[next(iter(self._windows))]
@@ -57,45 +57,52 @@ class Replay:
 
 
 class Rejected(WireError):
-    """A datagram that is not for us, or not what it was."""
+    """Raised for a datagram that is malformed, fails authentication or is a replay."""
 
 
-class Seal:
-    """Seals the packets of one process, and opens those of others."""
+class PacketCodec:
+    """Encodes and authenticates outgoing packets, and verifies and decodes incoming datagrams."""
 
     def __init__(self, secret: str) -> None:
         self.use(secret)
         self._sender = os.urandom(16)
         self._counter = 0
-        self._replay = Replay()
+        self._replay = ReplayFilter()
 
     def use(self, *secrets: str) -> None:
-        """Seal with one secret or two from now on, and open what was sealed with either."""
+        """Set the secret that authenticates gossip packets.
+
+        During a key rotation, pass both secrets to accept either.
+        """
         self._keys = [hmac.digest(secret.encode(), b"reknit gossip", "sha256") for secret in secrets]
 
     def close(self, packet: Packet) -> bytes:
-        """Return the datagram."""
+        """Encode a packet as an authenticated datagram."""
         magic = _MAGIC if len(self._keys) == 1 else _TWO_TAGS
-        said = _HEAD.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
+        body = _HEAD.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
         self._counter += 1
-        if len(said) + _TAG > MOST:
-            raise WireError(f"a gossip packet of {len(said) + _TAG} bytes, at most {MOST} are sent")
-        return said + b"".join(self._tags(said))
+        if len(body) + _TAG > MAX_DATAGRAM:
+            raise WireError(f"gossip packet of {len(body) + _TAG} bytes exceeds the limit of {MAX_DATAGRAM} bytes")
+        return body + b"".join(self._tags(body))
 
     def open(self, data: bytes) -> Packet:
-        """Return the packet; Rejected if it is no datagram of ours, was changed, or was opened before."""
+        """Verify and decode a datagram.
+
+        Raises:
+            Rejected: If the datagram has an unknown format, fails authentication or is a replay.
+        """
         more = _TAG if data[:4] == _TWO_TAGS else 0
-        if not SEAL <= len(data) - more <= MOST or data[:4] not in (_MAGIC, _TWO_TAGS):
-            raise Rejected("no gossip of this version")
-        said = data[: -_TAG - more]
-        given = (data[len(said) : len(said) + _TAG], data[-_TAG:])
-        if not any(hmac.compare_digest(ours, theirs) for ours in self._tags(said) for theirs in given):
-            raise Rejected("sealed with another secret, or changed")
-        _, sender, counter = _HEAD.unpack_from(said)
+        if not OVERHEAD <= len(data) - more <= MAX_DATAGRAM or data[:4] not in (_MAGIC, _TWO_TAGS):
+            raise Rejected("not a gossip datagram of this protocol version")
+        body = data[: -_TAG - more]
+        given = (data[len(body) : len(body) + _TAG], data[-_TAG:])
+        if not any(hmac.compare_digest(ours, theirs) for ours in self._tags(body) for theirs in given):
+            raise Rejected("gossip authentication failed: wrong secret or modified datagram")
+        _, sender, counter = _HEAD.unpack_from(body)
         if not self._replay.fresh(sender, counter):
-            raise Rejected("opened before")
-        packet: Packet = msgpack_codec.decode(said[_HEAD.size :], Packet)
+            raise Rejected("replayed gossip datagram")
+        packet: Packet = msgpack_codec.decode(body[_HEAD.size :], Packet)
         return packet
 
-    def _tags(self, said: bytes) -> list[bytes]:
-        return [hmac.digest(key, said, "sha256")[:_TAG] for key in self._keys]
+    def _tags(self, body: bytes) -> list[bytes]:
+        return [hmac.digest(key, body, "sha256")[:_TAG] for key in self._keys]

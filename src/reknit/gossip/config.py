@@ -1,4 +1,4 @@
-"""The identity of the local node and the parameters of the protocol. Durations are in seconds."""
+"""The identity of the local node and the parameters of the gossip protocol. Durations are in seconds."""
 
 from __future__ import annotations
 
@@ -8,50 +8,57 @@ from reknit.config.address import Address
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Self:
-    """Who this node is."""
+class LocalNode:
+    """The name, start time and address that identify the local node in the gossip protocol."""
 
-    name: str  # of the node, unique in the job
-    epoch: int  # start of this process, milliseconds since 1970: a later process of this name has a greater one
-    address: Address  # where it listens, as others reach it
+    name: str  # The node's name, which is unique in the job.
+    epoch: int  # Start time of this process in milliseconds since 1970, which orders processes with the same name.
+    address: Address  # The advertised address at which other nodes reach this node.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Preset:
-    """Settings of the gossip core; all nodes of a job use the same."""
+    """Parameters of the gossip protocol, which must be the same on all nodes of a job."""
 
-    name: str = "train"  # as a user chooses it
-    rings: int = 5  # K, observers of each node
-    high: int = 4  # H, so many of K observers: out of reach
-    low: int = 2  # L, so many: unstable
-    interval: float = 0.5  # between two pings of a subject
-    silence: float = 1.5  # without any acknowledgement until a subject is silent
-    sick: float = 0.6  # share of silent subjects above which the fault is our own
-    probe: float = 0.5  # between two probes of SWIM, stretched by the own health
-    timeout: float = 0.2  # of a direct probe until others are asked
-    helpers: int = 3  # how many are asked
-    # after a probe without an answer until the member is suspected: a late answer counts, slow is not dead.
-    patience: float = 2.0
-    suspicion: float = 4.0  # least time to refute, as a multiple of log10(n) probe intervals
-    suspicion_most: float = 6.0  # the same at most, as a multiple of the least
-    spread_every: float = 0.1  # between two rounds that only carry rumours
-    fanout: int = 3  # to how many each such round goes
-    retransmit: int = 6  # times a rumour is sent, as a multiple of log10(n + 1)
-    sync: float = 1.0  # least time between two exchanges of what differs; digests are compared at every probe
-    reconnect: float = 5.0  # between two knocks at a member that is held for dead
-    tombstone: float = 60.0  # how long the dead are remembered as such
-    health: int = 8  # steps of the own health score
+    name: str = "train"  # The name by which users select the preset.
+    rings: int = 5  # K, the number of observers of each node.
+    high: int = 4  # H, the number of observer reports that make a node unreachable.
+    low: int = 2  # L, the number of observer reports that make a node unstable.
+    interval: float = 0.5  # Interval between an observer's pings of a subject.
+    silence: float = 1.5  # Time without an acknowledgment after which a subject is reported.
+    isolated: float = 0.6  # Fraction of unresponsive subjects above which the local node considers itself isolated.
+    probe: float = 0.5  # SWIM's probe interval, before scaling by the local health multiplier.
+    timeout: float = 0.2  # Timeout of a direct probe, after which indirect probes are sent.
+    indirect_probes: int = 3  # Number of members that are asked to probe indirectly.
+    # Time after a failed probe during which a late acknowledgment still prevents a suspicion.
+    ack_grace: float = 2.0
+    suspicion: float = 4.0  # Minimum suspicion timeout, as a multiple of log10(n) probe intervals.
+    suspicion_max: float = 6.0  # Maximum suspicion timeout, as a multiple of the minimum.
+    gossip_interval: float = 0.1  # Interval between gossip rounds, which only carry membership updates.
+    fanout: int = 3  # Number of recipients in each gossip round.
+    retransmit: int = 6  # Number of transmissions of each update, as a multiple of log10(n + 1).
+    sync: float = 1.0  # Minimum interval between anti-entropy syncs. Digests are compared on every probe.
+    reconnect: float = 5.0  # Interval between attempts to contact a dead member.
+    tombstone: float = 60.0  # How long the update about a dead member is retained.
+    health: int = 8  # Maximum local health multiplier.
 
     def for_size(self, size: int) -> Preset:
-        """Return the preset for so many nodes: K/H/L of 10/7/3 above a thousand (Suresh et al. 2018)."""
+        """Return the gossip parameters adjusted for a cluster of `size` nodes.
+
+        Above 1,000 nodes, each node is monitored by 10 others, of which 7 must report it as unreachable and 3 as
+        unstable (Suresh et al., 2018).
+        """
         if size <= LARGE or self.rings >= 10:
             return self
         return dataclasses.replace(self, rings=10, high=7, low=3)
 
 
-LARGE = 1000  # nodes above which more observers are used
+LARGE = 1000  # Number of nodes above which more observers are used.
 
-TRAIN = Preset()  # the default: a silent host is out of reach after 1 to 1.5 s
+TRAIN = Preset()  # The default, which detects an unreachable host in 1 to 1.5 s.
 FAST = Preset(name="fast", interval=0.25, silence=0.8, probe=0.25, timeout=0.1)
-"""Twice the packets, 0.55 to 0.8 s: for networks that lose nothing."""
+"""Gossip parameters for networks without packet loss, which detect a failure in 0.55 to 0.8 s.
+
+They send twice as many packets as the default.
+"""
 PRESETS: dict[str, Preset] = {p.name: p for p in (TRAIN, FAST)}

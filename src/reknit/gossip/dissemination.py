@@ -13,18 +13,20 @@ from typing import Literal
 import msgspec
 
 from .lifeguard import Suspicion, suspect
-from .members import Rumour, State, said
-from .outbox import Outgoing
+from .members import MemberUpdate, State, with_state
+from .outbox import Outbox
 
-_OF_A_MEMBER = {"gone": "is gone", "joined": "is there", "refuted": "lives after all"}
+_DESCRIPTIONS = {"gone": "is no longer a member", "joined": "joined", "refuted": "refuted a suspicion"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Happening:
-    """Something that the owner should know.
+class GossipEvent:
+    """A notification from the gossip protocol to the node's agent.
 
-    joined, gone: a member came, died or left · suspected, refuted · report: `silent` or `sick` changed, tell it now ·
-    superseded: a later process has this node's name.
+    * `joined`, `gone`: A member joined, or died or left.
+    * `suspected`, `refuted`: A member became a suspect, or refuted the suspicion.
+    * `report`: The local reachability report changed and should be published immediately.
+    * `superseded`: A newer process uses this node's name.
     """
 
     what: Literal["joined", "gone", "suspected", "refuted", "report", "superseded"]
@@ -33,141 +35,147 @@ class Happening:
 
     @property
     def words(self) -> str:
-        """What people are told of a member's coming or going; empty for the rest."""
-        said, detail = _OF_A_MEMBER.get(self.what, ""), f" ({self.detail})" if self.detail else ""
-        return said and f"{self.name} {said}{detail}"
+        """The log message that describes this gossip event; empty for events that are not logged."""
+        text, detail = _DESCRIPTIONS.get(self.what, ""), f" ({self.detail})" if self.detail else ""
+        return text and f"{self.name} {text}{detail}"
 
 
 class UpdateHandler:
-    """The rumours of one node."""
+    """Applies and forwards the gossip protocol's membership updates, and times out nodes suspected of failure."""
 
     def __init__(
         self,
-        outgoing: Outgoing,
+        outbox: Outbox,
         now: float,
         *,
         settled: bool,
-        happened: Callable[[Happening], None],
-        sooner: Callable[[float], None],
-        worse: Callable[[], None],
+        on_event: Callable[[GossipEvent], None],
+        schedule: Callable[[float], None],
+        degrade: Callable[[], None],
     ) -> None:
-        me = outgoing.me
-        self.mine = Rumour(me.name, me.epoch, 0, State.ALIVE, *me.address, me.name)  # what this node says of itself
-        self.settled = settled  # others' rumours are told on; not before we know about what they know
-        self.news = now  # when something was told on last
+        me = outbox.me
+        self.own_update = MemberUpdate(
+            me.name, me.epoch, 0, State.ALIVE, *me.address, me.name
+        )  # The local node's own update.
+        self.settled = settled  # Other members' updates are forwarded only after the initial sync.
+        self.last_update_at = now  # Time of the latest new update.
         self._me = me.name
-        self._outgoing = outgoing
-        self._view = outgoing.view
-        self._spread = outgoing.spread
-        self._preset = outgoing.preset
-        self._happened = happened
-        self._sooner = sooner
-        self._worse = worse
+        self._outbox = outbox
+        self._view = outbox.view
+        self._broadcasts = outbox.broadcasts
+        self._preset = outbox.preset
+        self._on_event = on_event
+        self._schedule = schedule
+        self._degrade_health = degrade
         self._suspicions: dict[str, Suspicion] = {}
-        self._next_spread = now
-        if self._view.put(self.mine, now):
-            self._spread.tell(self.mine)
+        self._next_gossip = now
+        if self._view.put(self.own_update, now):
+            self._broadcasts.enqueue(self.own_update)
 
-    def hear(self, rumour: Rumour, now: float) -> None:
-        """Take a rumour in."""
-        if rumour.name == self._me:
-            self._about_me(rumour, now)
+    def apply(self, update: MemberUpdate, now: float) -> None:
+        """Apply a membership update, and queue it for broadcast if it is new."""
+        if update.name == self._me:
+            self._handle_own_update(update, now)
             return
-        before = self._view.get(rumour.name)
-        if before is not None and rumour.state == State.SUSPECT and rumour.rank == before.rank:
-            suspicion = self._suspicions.get(rumour.name)
-            if suspicion is not None and suspicion.confirmed(rumour.by):
-                self._tell(rumour, now)
-                self._sooner(suspicion.deadline)
+        before = self._view.get(update.name)
+        if before is not None and update.state == State.SUSPECT and update.rank == before.rank:
+            suspicion = self._suspicions.get(update.name)
+            if suspicion is not None and suspicion.confirmed(update.by):
+                self._broadcast(update, now)
+                self._schedule(suspicion.deadline)
             return
-        if rumour.present and (ghost := self._view.named_at(rumour.address)) not in (None, rumour.name, self._me):
-            self._retire(str(ghost), rumour, now)
-        if not self._view.put(rumour, now):
+        if update.present and (previous_owner := self._view.named_at(update.address)) not in (
+            None,
+            update.name,
+            self._me,
+        ):
+            self._retire(str(previous_owner), update, now)
+        if not self._view.put(update, now):
             return
-        self._suspicions.pop(rumour.name, None)
-        if rumour.state == State.SUSPECT:
-            suspicion = suspect(self._preset, self._view.size, rumour.by, now)
-            self._suspicions[rumour.name] = suspicion
-            self._sooner(suspicion.deadline)
-        self._say(before, rumour)
-        self._tell(rumour, now)
+        self._suspicions.pop(update.name, None)
+        if update.state == State.SUSPECT:
+            suspicion = suspect(self._preset, self._view.size, update.by, now)
+            self._suspicions[update.name] = suspicion
+            self._schedule(suspicion.deadline)
+        self._emit_event(before, update)
+        self._broadcast(update, now)
 
-    def doubt(self, of: Rumour, now: float) -> None:
-        """A member did not answer in time: it is suspected, if it is still in the life that was probed."""
-        held = self._view.get(of.name)
-        if held is not None and held.state <= State.SUSPECT and held.epoch == of.epoch:
-            self.hear(said(held, State.SUSPECT, self._me), now)
+    def suspect_member(self, of: MemberUpdate, now: float) -> None:
+        """Mark a node that did not answer a ping as suspected of failure, unless it has since restarted or died."""
+        known = self._view.get(of.name)
+        if known is not None and known.state <= State.SUSPECT and known.epoch == of.epoch:
+            self.apply(with_state(known, State.SUSPECT, self._me), now)
 
     def time_out(self, now: float) -> None:
-        """Who was suspected and did not refute is dead."""
+        """Mark suspected nodes as dead if they have not proved to be alive before their timeout."""
         for name in [name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline]:
-            if (held := self._view.get(name)) is not None:
-                self.hear(said(held, State.DEAD, self._me), now)
+            if (known := self._view.get(name)) is not None:
+                self.apply(with_state(known, State.DEAD, self._me), now)
 
     def leave(self, now: float) -> None:
-        """This node says goodbye."""
-        self.mine = said(self.mine, State.LEFT, self._me)
-        self._view.put(self.mine, now)
+        """Mark the local node as having left the gossip cluster."""
+        self.own_update = with_state(self.own_update, State.LEFT, self._me)
+        self._view.put(self.own_update, now)
 
-    def spread_on(self, now: float) -> None:
-        """Send what is on its way, if it is time, also where nothing else is to be sent."""
-        if len(self._spread) and now >= self._next_spread:
-            self._next_spread = now + self._preset.spread_every
-            for name in self._outgoing.draw(self._preset.fanout):
-                self._outgoing.send(name, ())
+    def gossip_round(self, now: float) -> None:
+        """Send the queued membership updates to a few random nodes, if the gossip interval has elapsed."""
+        if len(self._broadcasts) and now >= self._next_gossip:
+            self._next_gossip = now + self._preset.gossip_interval
+            for name in self._outbox.random_members(self._preset.fanout):
+                self._outbox.send(name, ())
 
-    def put_off(self, seconds: float) -> None:
-        """This process did not run for so long: a refutation may not have been heard."""
+    def extend(self, seconds: float) -> None:
+        """Give suspected nodes more time to prove that they are alive, after the local process was suspended."""
         for suspicion in self._suspicions.values():
-            suspicion.put_off(seconds)
+            suspicion.extend(seconds)
 
     def due(self) -> list[float]:
-        """When there will be something to do."""
+        """Return the times at which suspected nodes time out and at which queued updates are next gossiped."""
         times = [suspicion.deadline for suspicion in self._suspicions.values()]
-        if len(self._spread):
-            times.append(self._next_spread)
+        if len(self._broadcasts):
+            times.append(self._next_gossip)
         return times
 
-    def _retire(self, ghost: str, by: Rumour, now: float) -> None:
-        """Another process listens where a member was: that one is gone, if it is older."""
-        held = self._view.get(ghost)
-        if held is not None and held.epoch < by.epoch:
-            self.hear(said(held, State.DEAD, self._me), now)
+    def _retire(self, previous_owner: str, by: MemberUpdate, now: float) -> None:
+        """Mark a node as dead if a newer process now listens at its address."""
+        known = self._view.get(previous_owner)
+        if known is not None and known.epoch < by.epoch:
+            self.apply(with_state(known, State.DEAD, self._me), now)
 
-    def _about_me(self, rumour: Rumour, now: float) -> None:
-        mine = self.mine
-        if rumour.epoch > mine.epoch and rumour.address == mine.address:
-            # Nobody else can listen at our address, so that process is our predecessor: the clock was set back.
-            self._outgoing.me = dataclasses.replace(self._outgoing.me, epoch=rumour.epoch + 1)
-            self.mine = msgspec.structs.replace(mine, epoch=self._outgoing.me.epoch, incarnation=0)
-            self._view.put(self.mine, now)
-            self._tell(self.mine, now)
-        elif rumour.epoch > mine.epoch:
-            self._happened(Happening("superseded", rumour.name, f"{rumour.host}:{rumour.port}"))
-        elif rumour.epoch < mine.epoch:
-            self._tell(mine, now)
-        elif rumour.rank > mine.rank:
-            self._worse()
-            self.mine = msgspec.structs.replace(mine, incarnation=rumour.incarnation + 1)
-            self._view.put(self.mine, now)
-            self._tell(self.mine, now)
+    def _handle_own_update(self, update: MemberUpdate, now: float) -> None:
+        own = self.own_update
+        if update.epoch > own.epoch and update.address == own.address:
+            # The update is about an earlier process at this address, so the clock must have been set back.
+            self._outbox.me = dataclasses.replace(self._outbox.me, epoch=update.epoch + 1)
+            self.own_update = msgspec.structs.replace(own, epoch=self._outbox.me.epoch, incarnation=0)
+            self._view.put(self.own_update, now)
+            self._broadcast(self.own_update, now)
+        elif update.epoch > own.epoch:
+            self._on_event(GossipEvent("superseded", update.name, f"{update.host}:{update.port}"))
+        elif update.epoch < own.epoch:
+            self._broadcast(own, now)
+        elif update.rank > own.rank:
+            self._degrade_health()
+            self.own_update = msgspec.structs.replace(own, incarnation=update.incarnation + 1)
+            self._view.put(self.own_update, now)
+            self._broadcast(self.own_update, now)
 
-    def _say(self, before: Rumour | None, rumour: Rumour) -> None:
+    def _emit_event(self, before: MemberUpdate | None, update: MemberUpdate) -> None:
         was = before is not None and before.present
-        if rumour.present and not was:
-            self._happened(Happening("joined", rumour.name))
-        elif was and not rumour.present:
-            why = "left" if rumour.state == State.LEFT else f"dead, says {rumour.by}"
-            self._happened(Happening("gone", rumour.name, why))
-        elif rumour.state == State.SUSPECT:
-            self._happened(Happening("suspected", rumour.name, rumour.by))
+        if update.present and not was:
+            self._on_event(GossipEvent("joined", update.name))
+        elif was and not update.present:
+            why = "left" if update.state == State.LEFT else f"declared dead by {update.by}"
+            self._on_event(GossipEvent("gone", update.name, why))
+        elif update.state == State.SUSPECT:
+            self._on_event(GossipEvent("suspected", update.name, update.by))
         elif before is not None and before.state == State.SUSPECT:
-            self._happened(Happening("refuted", rumour.name))
+            self._on_event(GossipEvent("refuted", update.name))
 
-    def _tell(self, rumour: Rumour, now: float) -> None:
-        self.news = now
-        if self.settled or rumour.name == self._me:
-            if not len(self._spread):
-                self._next_spread = max(self._next_spread, now)
-            self._spread.tell(rumour)
-            self._sooner(self._next_spread)
+    def _broadcast(self, update: MemberUpdate, now: float) -> None:
+        self.last_update_at = now
+        if self.settled or update.name == self._me:
+            if not len(self._broadcasts):
+                self._next_gossip = max(self._next_gossip, now)
+            self._broadcasts.enqueue(update)
+            self._schedule(self._next_gossip)

@@ -1,10 +1,10 @@
 """The Lifeguard extensions of SWIM (Dadgar, Phillips and Currey, 2018): local health and dynamic suspicion timeouts.
 
-A node that receives neither acknowledgements nor replies to its indirect probes is probably slow itself. Its health
-score lengthens the probe interval, which gives the other nodes more time to reply.
+A node that receives neither acknowledgments nor replies to its indirect probes is probably slow itself. Its local
+health multiplier lengthens the probe interval, which gives the other nodes more time to reply.
 
-The minimum time that a suspect has to refute is `suspicion` x log10(n) x the probe interval. A node that is the only
-one to suspect it waits `suspicion_most` times as long. Independent confirmations reduce the timeout logarithmically.
+The minimum time that a suspect has to refute is `suspicion` x log10(n) x the probe interval. Without confirmations, the
+timeout is `suspicion_max` times as long. Independent confirmations reduce it logarithmically.
 """
 
 from __future__ import annotations
@@ -16,66 +16,66 @@ from .config import Preset
 
 
 @dataclasses.dataclass(slots=True)
-class Health:
-    """A score from 0 (well) to `most` - 1."""
+class LocalHealth:
+    """Lifeguard's local health score, which is 0 for a healthy node and rises when the node may be slow itself."""
 
-    most: int
+    maximum: int
     score: int = 0
 
-    def worse(self, by: int = 1) -> None:
-        """Something speaks against us: a probe without an answer, a suspicion that had to be refuted."""
-        self.score = min(self.most - 1, self.score + by)
+    def degrade(self, by: int = 1) -> None:
+        """Raise the local health score, which lengthens probe timeouts, because this node may be slow itself."""
+        self.score = min(self.maximum - 1, self.score + by)
 
-    def better(self) -> None:
-        """A probe was answered in time."""
+    def improve(self) -> None:
+        """Lower the local health score after a successful probe, which shortens probe timeouts again."""
         self.score = max(0, self.score - 1)
 
-    def stretched(self, seconds: float) -> float:
-        """Return a time-out as long as this node needs."""
+    def scaled(self, seconds: float) -> float:
+        """Lengthen a timeout in proportion to the local health score, so that a slow node waits longer for replies."""
         return seconds * (self.score + 1)
 
 
 @dataclasses.dataclass(slots=True)
 class Suspicion:
-    """One suspect."""
+    """The timer after which a node that is suspected of failure is declared dead, unless it proves to be alive."""
 
-    since: float  # when it was suspected first
-    least: float  # seconds it has at least
-    most: float  # seconds it has while nobody else suspects it
-    needed: int  # independent confirmations after which it has the least
-    by: set[str]  # who suspects it
-    deadline: float = dataclasses.field(init=False)  # when it is dead if it does not refute
+    since: float  # Start time of the suspicion.
+    minimum: float  # Minimum timeout in seconds.
+    maximum: float  # Timeout in seconds without any confirmation.
+    needed: int  # Number of independent confirmations that reduce the timeout to the minimum.
+    by: set[str]  # The nodes that suspect the member.
+    deadline: float = dataclasses.field(init=False)  # When the member is declared dead unless it refutes.
 
     def __post_init__(self) -> None:
-        """Reckon the first deadline."""
-        self.deadline = self._reckon()
+        """Compute the time at which the suspected node will be declared dead."""
+        self.deadline = self._compute_deadline()
 
     def confirmed(self, name: str) -> bool:
-        """Count one more who suspects; return True if that is news that shortens the time."""
+        """Record that another node also suspects the failure, and return whether this shortens the timeout."""
         if name in self.by or len(self.by) > self.needed:
             return False
         self.by.add(name)
-        self.deadline = self._reckon()
+        self.deadline = self._compute_deadline()
         return True
 
-    def put_off(self, seconds: float) -> None:
-        """Give it that much longer: we did not run meanwhile, and may not have heard it refute."""
+    def extend(self, seconds: float) -> None:
+        """Postpone declaring the suspected node dead by `seconds`, because the local process was suspended."""
         self.since += seconds
-        self.deadline = self._reckon()
+        self.deadline = self._compute_deadline()
 
-    def _reckon(self) -> float:
+    def _compute_deadline(self) -> float:
         extra = len(self.by) - 1
         if self.needed < 1 or extra >= self.needed:
-            return self.since + (self.least if self.needed >= 1 else self.most)
+            return self.since + (self.minimum if self.needed >= 1 else self.maximum)
         share = math.log(extra + 1) / math.log(self.needed + 1)
-        return self.since + max(self.least, self.most - (self.most - self.least) * share)
+        return self.since + max(self.minimum, self.maximum - (self.maximum - self.minimum) * share)
 
 
 def suspect(preset: Preset, size: int, by: str, now: float) -> Suspicion:
-    """Begin a suspicion in a view of so many members."""
-    least = preset.suspicion * max(1.0, math.log10(max(1, size))) * preset.probe
+    """Start the timer after which a suspected node is declared dead. The timeout grows with the cluster `size`."""
+    minimum = preset.suspicion * max(1.0, math.log10(max(1, size))) * preset.probe
     needed = int(preset.suspicion) - 2
     if size - 2 < needed:
-        needed = 0  # nobody could confirm
-    most = least * preset.suspicion_most if needed else least
-    return Suspicion(now, least, most, needed, {by})
+        needed = 0  # The cluster is too small for confirmations.
+    maximum = minimum * preset.suspicion_max if needed else minimum
+    return Suspicion(now, minimum, maximum, needed, {by})

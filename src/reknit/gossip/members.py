@@ -1,11 +1,11 @@
-"""The member list: updates about members, the observer rings, and one node's view of all members.
+"""The member list: updates about members, the observer rings, and one node's list of all members.
 
 The state of a member is the tuple (epoch, incarnation, state), which is compared in this order and only grows. The
 epoch is the start time of the member's process. Only the member itself raises its incarnation, to refute a suspicion.
-Two views therefore merge by taking the greater update for each member, in any order and any number of times.
+Two lists therefore merge by taking the greater update for each member, in any order and any number of times.
 
-A `View` consists of a `Roster` and the updates received since. A roster is immutable, and views in one process that
-have the same digest share it. A simulation of ten thousand nodes thus stores the names and computes the rings once.
+A `MemberList` consists of a `Roster` and the updates received since. A roster is immutable, and lists in one process
+with the same digest share it. A simulation of ten thousand nodes thus stores the names and computes the rings once.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ import xxhash
 
 from reknit.config.address import Address
 
-PARTS: Final = 64  # parts of a view that are compared by digest
-REMEMBERED = 4096  # members held for dead whose addresses are kept, to knock at
+BUCKETS: Final = 64  # Number of buckets of a member list, which anti-entropy compares by digest.
+MAX_DEAD_ADDRESSES = 4096  # Maximum number of dead members whose addresses are kept for reconnecting.
 
 
 class State(enum.IntEnum):
-    """What is said of a member, the stronger statement last."""
+    """The liveness of a node in the gossip protocol. For the same incarnation, a higher value overrides a lower one."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -34,69 +34,70 @@ class State(enum.IntEnum):
     LEFT = 3
 
 
-class Rumour(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A statement about a member."""
+class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A gossip message that states whether one node is alive, suspected of failure, dead or has left."""
 
-    name: str  # the member
-    epoch: int  # number of its process, greater for a later one of its name, or at its address
-    incarnation: int  # how often this process has refuted
-    state: int  # a `State`
-    host: str  # where it listens
-    port: int  # where it listens
-    by: str = ""  # who says so
+    name: str  # The member's name.
+    epoch: int  # Identifies the member's process. A later process with the same name or address has a higher epoch.
+    incarnation: int  # Incremented each time the process refutes a suspicion.
+    state: int  # A `State` value.
+    host: str
+    port: int
+    by: str = ""  # The node that originated the update.
 
     @property
     def address(self) -> Address:
-        """Where the member listens."""
+        """The host and UDP port at which the node receives gossip packets."""
         return self.host, self.port
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        """What decides which of two statements holds."""
+        """The sort key that decides which of two membership updates about a node is newer. The higher key wins."""
         return self.epoch, self.incarnation, self.state
 
     @property
     def present(self) -> bool:
-        """True if the member is there, suspected or not."""
+        """Whether the node still counts as part of the cluster, because it is alive or only suspected of failure."""
         return self.state <= State.SUSPECT
 
     @property
     def size(self) -> int:
-        """Bytes it takes in a packet, at most; names of nodes are ASCII."""
+        """An upper bound on the encoded size of the membership update in bytes, assuming ASCII node names."""
         return len(self.name) + len(self.host) + len(self.by) + 32
 
     def digest(self) -> int:
-        """64 bits of who is there and in which life; 0 for who is not.
+        """Return a 64-bit hash of the node's identity, incarnation number and address; 0 if it is dead or has left.
 
-        Suspicion is left out: it comes and goes, and views shall be compared by what lasts.
+        Whether the node is suspected of failure is not hashed, because that is transient and should not trigger a
+        synchronization of member lists.
         """
         if not self.present:
             return 0
         return xxhash.xxh3_64_intdigest(f"{self.name}/{self.epoch}/{self.incarnation}/{self.host}/{self.port}".encode())
 
 
-def said(of: Rumour, state: State, by: str) -> Rumour:
-    """Return what `by` says of a member in the life and incarnation of `of`."""
-    return Rumour(of.name, of.epoch, of.incarnation, int(state), of.host, of.port, by)
+def with_state(of: MemberUpdate, state: State, by: str) -> MemberUpdate:
+    """Return a copy of a membership update with a new liveness state, attributed to the node named `by`."""
+    return MemberUpdate(of.name, of.epoch, of.incarnation, int(state), of.host, of.port, by)
 
 
-def newer(rumour: Rumour, than: Rumour | None) -> bool:
-    """True if it holds instead of the other one."""
-    return than is None or rumour.rank > than.rank
+def newer(update: MemberUpdate, than: MemberUpdate | None) -> bool:
+    """Return whether a membership update supersedes another update about the same node."""
+    return than is None or update.rank > than.rank
 
 
-def _part_of(name: str) -> int:
-    """In which part of a view a member is."""
-    return xxhash.xxh3_64_intdigest(name.encode()) % PARTS
+def _bucket_of(name: str) -> int:
+    """Return the hash bucket of a node's name. Nodes compare their member lists bucket by bucket."""
+    return xxhash.xxh3_64_intdigest(name.encode()) % BUCKETS
 
 
 def _place_in(ring: int, name: str) -> int:
-    """Where a member stands in a ring: the same for everybody, and drawn by nobody."""
+    """Return a node's position on one of the hash rings that determine which nodes monitor each other."""
     return xxhash.xxh3_64_intdigest(name.encode(), seed=ring + 1)
 
 
 class Ring:
-    """One ring over the present members of a roster: names in the order of their places."""
+    """A hash ring of the cluster's nodes, in which each node monitors its successor for failures."""
 
     __slots__ = ("_at", "names", "places")
 
@@ -107,7 +108,7 @@ class Ring:
         self._at = {name: i for i, name in enumerate(self.names)}
 
     def walk(self, place: int, name: str, step: int) -> Iterator[str]:
-        """Members from a place on (`step` 1) or backwards (-1), once round, `name` itself left out."""
+        """Yield all nodes on the hash ring except `name`, going forward (`step` 1) or backward (-1) from `place`."""
         at = self._at.get(name)
         if at is None:
             at = bisect.bisect_right(self.places, place) - 1 if step > 0 else bisect.bisect_left(self.places, place)
@@ -118,32 +119,32 @@ class Ring:
 
 
 class Roster:
-    """Present members, shared and never changed."""
+    """An immutable snapshot of the live nodes of a gossip cluster, which several member lists can share."""
 
     __slots__ = ("__weakref__", "_places", "_rings", "digest", "entries", "names", "sums")
 
-    def __init__(self, entries: Mapping[str, Rumour]) -> None:
-        self.entries = dict(entries)  # name -> the statement that holds
-        self.names = tuple(sorted(self.entries))  # sorted
-        sums = [0] * PARTS
-        for rumour in self.entries.values():
-            sums[_part_of(rumour.name)] ^= rumour.digest()
-        self.sums = tuple(sums)  # digest of each part
-        self.digest = 0  # of all entries
+    def __init__(self, entries: Mapping[str, MemberUpdate]) -> None:
+        self.entries = dict(entries)  # The latest update about each member.
+        self.names = tuple(sorted(self.entries))
+        sums = [0] * BUCKETS
+        for update in self.entries.values():
+            sums[_bucket_of(update.name)] ^= update.digest()
+        self.sums = tuple(sums)  # The digest of each bucket.
+        self.digest = 0  # The digest of all entries.
         for part in sums:
             self.digest ^= part
         self._rings: dict[int, Ring] = {}
         self._places: dict[tuple[str, int], str] | None = None
 
     def ring(self, number: int) -> Ring:
-        """Return one of the rings."""
+        """Return one of the hash rings that determine which nodes monitor each other, building it on first use."""
         found = self._rings.get(number)
         if found is None:
             found = self._rings[number] = Ring(number, self.names)
         return found
 
     def named_at(self, host: str, port: int) -> str | None:
-        """Who listens there."""
+        """Return the name of the node that listens on this host and port, or ``None``."""
         if self._places is None:
             self._places = {(r.host, r.port): r.name for r in self.entries.values()}
         return self._places.get((host, port))
@@ -152,8 +153,8 @@ class Roster:
 _known: WeakValueDictionary[int, Roster] = WeakValueDictionary()
 
 
-def shared(entries: Mapping[str, Rumour], digest: int) -> Roster:
-    """Return the roster of these present members; the same object for the same digest."""
+def shared(entries: Mapping[str, MemberUpdate], digest: int) -> Roster:
+    """Return an immutable snapshot of these nodes, reusing a cached snapshot with the same hash."""
     found = _known.get(digest)
     if found is not None and len(found.entries) == len(entries):
         return found
@@ -162,157 +163,162 @@ def shared(entries: Mapping[str, Rumour], digest: int) -> Roster:
     return made
 
 
-class View:
-    """Members and their states; statements only ever get newer."""
+class MemberList:
+    """The local node's list of all nodes in the gossip cluster, with the latest known liveness state of each."""
 
     def __init__(self, roster: Roster | None = None) -> None:
         self._roster = roster if roster is not None else shared({}, 0)
-        self._changed: dict[str, Rumour] = {}
-        self._extra: list[str] = []  # present and not in the roster
-        self._buried: dict[str, float] = {}  # name -> when it was held for gone, in this order
-        self._lost: dict[str, Address] = {}  # the dead, for knocking
+        self._changed: dict[str, MemberUpdate] = {}
+        self._extra: list[str] = []  # Live members that are not in the roster.
+        self._tombstones: dict[str, float] = {}  # Tombstones: when each member died or left, in that order.
+        self._lost: dict[str, Address] = {}  # Addresses of dead members with expired tombstones, for reconnecting.
         self._places: dict[Address, str] = {}
-        self.digest = self._roster.digest  # 64 bits of who is there; equal views have equal ones
-        self.size = len(self._roster.names)  # members that are there, suspected or not
-        self.version = 0  # grows when somebody comes or goes
+        self.digest = self._roster.digest  # A 64-bit hash of the live members.
+        self.size = len(self._roster.names)  # Number of alive or suspect members.
+        self.version = 0  # Incremented whenever a member is added or removed.
         self.changed_at = 0.0
 
-    def get(self, name: str) -> Rumour | None:
-        """What holds about a member, None if nothing is known."""
+    def get(self, name: str) -> MemberUpdate | None:
+        """Return the latest membership update about the named node, or ``None`` if the node is unknown."""
         return self._changed.get(name) or self._roster.entries.get(name)
 
     def present(self, name: str) -> bool:
-        """True if the member is there, suspected or not."""
+        """Return whether the named node is part of the cluster, that is, alive or only suspected of failure."""
         found = self.get(name)
         return found is not None and found.present
 
-    def put(self, rumour: Rumour, now: float) -> bool:
-        """Take a statement in; return False if what is known is as new. News of the end of a stranger are no news."""
-        before = self.get(rumour.name)
-        if not newer(rumour, before) or (before is None and not rumour.present):
+    def put(self, update: MemberUpdate, now: float) -> bool:
+        """Store a membership update. Return False if it is stale or reports that an unknown node died or left."""
+        before = self.get(update.name)
+        if not newer(update, before) or (before is None and not update.present):
             return False
         was = before is not None and before.present
-        self._changed[rumour.name] = rumour
-        self.digest ^= rumour.digest() ^ (before.digest() if before is not None else 0)
-        if rumour.present:
-            self._buried.pop(rumour.name, None)
-            self._lost.pop(rumour.name, None)
-            self._places[rumour.address] = rumour.name
+        self._changed[update.name] = update
+        self.digest ^= update.digest() ^ (before.digest() if before is not None else 0)
+        if update.present:
+            self._tombstones.pop(update.name, None)
+            self._lost.pop(update.name, None)
+            self._places[update.address] = update.name
         else:
-            self._buried.setdefault(rumour.name, now)
-        if was != rumour.present:
-            self._count(rumour, now)
+            self._tombstones.setdefault(update.name, now)
+        if was != update.present:
+            self._count(update, now)
         return True
 
-    def _count(self, rumour: Rumour, now: float) -> None:
+    def _count(self, update: MemberUpdate, now: float) -> None:
         self.version += 1
         self.changed_at = now
-        outside = rumour.name not in self._roster.entries
-        if rumour.present:
+        outside = update.name not in self._roster.entries
+        if update.present:
             self.size += 1
             if outside:
-                self._extra.append(rumour.name)
+                self._extra.append(update.name)
         else:
             self.size -= 1
-            if outside and rumour.name in self._extra:
-                self._extra.remove(rumour.name)
+            if outside and update.name in self._extra:
+                self._extra.remove(update.name)
 
     def named_at(self, address: Address) -> str | None:
-        """Who of those who are there listens at an address."""
+        """Return the name of the live node at a network address, or ``None``."""
         name = self._places.get(address) or self._roster.named_at(*address)
         if name is None or not self.present(name):
             return None
-        held = self.get(name)
-        return name if held is not None and held.address == address else None
+        known = self.get(name)
+        return name if known is not None and known.address == address else None
 
     def names(self) -> Iterator[str]:
-        """All who are there."""
+        """Yield the names of all nodes that are alive or only suspected of failure."""
         for name in self._roster.names:
             found = self._changed.get(name)
             if found is None or found.present:
                 yield name
         yield from self._extra
 
-    def known(self) -> Iterator[Rumour]:
-        """All that is held, the gone included as long as they are remembered."""
-        for name, rumour in self._roster.entries.items():
+    def known(self) -> Iterator[MemberUpdate]:
+        """Yield the latest membership update about each node, including nodes that recently died or left."""
+        for name, update in self._roster.entries.items():
             if name not in self._changed:
-                yield rumour
+                yield update
         yield from self._changed.values()
 
     def count(self) -> int:
-        """Places to draw from with `at`; some may be of members that are gone."""
+        """Return the number of entries that `at` can index in the member list, including nodes that died or left."""
         return len(self._roster.names) + len(self._extra)
 
     def at(self, index: int) -> str:
-        """Return the name at a place; ask `present` then."""
+        """Return the name of the node at an index of the member list. Use `present` to check that it is still alive."""
         names = self._roster.names
         return names[index] if index < len(names) else self._extra[index - len(names)]
 
     def successors(self, name: str, rings: int) -> tuple[str, ...]:
-        """Return whom a member watches: the next one that is there in each ring, each once."""
-        return self._neighbours(name, rings, 1)
+        """Return the nodes that the named node monitors for failures: its live successors on the hash rings."""
+        return self._neighbors(name, rings, 1)
 
     def predecessors(self, name: str, rings: int) -> tuple[str, ...]:
-        """Return who watches a member."""
-        return self._neighbours(name, rings, -1)
+        """Return the nodes that monitor the named node for failures: its live predecessors on the hash rings."""
+        return self._neighbors(name, rings, -1)
 
-    def _neighbours(self, name: str, rings: int, step: int) -> tuple[str, ...]:
+    def _neighbors(self, name: str, rings: int, step: int) -> tuple[str, ...]:
         found: dict[str, None] = {}
         for number in range(rings):
-            mine = _place_in(number, name)
-            walk = self._roster.ring(number).walk(mine, name, step)
+            own = _place_in(number, name)
+            walk = self._roster.ring(number).walk(own, name, step)
             near = next((other for other in walk if self.present(other)), name)
-            there = [other for other in (near, *self._extra) if other != name]
-            ways = {step * (_place_in(number, other) - mine) % 2**64: other for other in there}
-            if ways:
-                found[ways[min(ways)]] = None
+            candidates = [other for other in (near, *self._extra) if other != name]
+            distances = {step * (_place_in(number, other) - own) % 2**64: other for other in candidates}
+            if distances:
+                found[distances[min(distances)]] = None
         return tuple(found)
 
     def sums(self) -> tuple[int, ...]:
-        """Digest of each part."""
+        """Return a checksum for each hash bucket of the member list, for comparison with another node's list."""
         sums = list(self._roster.sums)
-        for name, rumour in self._changed.items():
+        for name, update in self._changed.items():
             before = self._roster.entries.get(name)
-            sums[_part_of(name)] ^= rumour.digest() ^ (before.digest() if before is not None else 0)
+            sums[_bucket_of(name)] ^= update.digest() ^ (before.digest() if before is not None else 0)
         return tuple(sums)
 
-    def parts(self, which: frozenset[int]) -> Iterator[Rumour]:
-        """Statements in some of the parts."""
-        if len(which) == PARTS:
+    def parts(self, which: frozenset[int]) -> Iterator[MemberUpdate]:
+        """Yield the membership updates of the nodes whose names fall into the given hash buckets."""
+        if len(which) == BUCKETS:
             yield from self.known()
             return
-        for rumour in self.known():
-            if _part_of(rumour.name) in which:
-                yield rumour
+        for update in self.known():
+            if _bucket_of(update.name) in which:
+                yield update
 
     def forget(self, before: float) -> None:
-        """Drop what was said of the gone up to then; addresses of the dead are kept a little longer, to knock at."""
-        while self._buried:
-            name, at = next(iter(self._buried.items()))
+        """Remove the entries of nodes that died or left by time `before`.
+
+        The addresses of dead nodes are kept, so that they can be contacted again after a network partition.
+        """
+        while self._tombstones:
+            name, at = next(iter(self._tombstones.items()))
             if at > before:
                 return
-            del self._buried[name]
-            held = self._changed.get(name)
-            if held is None:
+            del self._tombstones[name]
+            known = self._changed.get(name)
+            if known is None:
                 continue
-            if held.state == State.DEAD:
-                self._lost[name] = held.address
+            if known.state == State.DEAD:
+                self._lost[name] = known.address
             if name not in self._roster.entries:
                 del self._changed[name]
-        while len(self._lost) > REMEMBERED:
+        while len(self._lost) > MAX_DEAD_ADDRESSES:
             del self._lost[next(iter(self._lost))]
 
-    def lost(self) -> tuple[Rumour | Address, ...]:
-        """Who is held for dead: the statement, or once that is forgotten, the address."""
-        buried = tuple(r for n in self._buried if (r := self._changed.get(n)) is not None and r.state == State.DEAD)
-        return (*buried, *self._lost.values())
+    def lost(self) -> tuple[MemberUpdate | Address, ...]:
+        """Return the last membership update of each dead node or, if that has expired, the node's address."""
+        tombstones = tuple(
+            r for n in self._tombstones if (r := self._changed.get(n)) is not None and r.state == State.DEAD
+        )
+        return (*tombstones, *self._lost.values())
 
     def settle(self, now: float, quiet: float) -> None:
-        """Make a roster of what is held, once nobody has come or gone for so many seconds."""
-        if not self._changed or self._buried or now - self.changed_at < quiet:
+        """Compact the member list into a shared immutable snapshot once it has not changed for `quiet` seconds."""
+        if not self._changed or self._tombstones or now - self.changed_at < quiet:
             return
         if any(r.state == State.SUSPECT for r in self._changed.values()):
-            return  # a roster is what others hold too
+            return  # A roster is shared, so it must not contain local suspicions.
         self._roster = shared({n: r for n in self.names() if (r := self.get(n)) is not None}, self.digest)
         self._changed, self._extra, self._places = {}, [], {}

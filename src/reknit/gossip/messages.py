@@ -1,4 +1,4 @@
-"""What a packet is made of. The codec makes datagrams of packets; the simulator passes them as they are."""
+"""The messages of the gossip protocol, and the packet that carries them."""
 
 from __future__ import annotations
 
@@ -6,25 +6,28 @@ from typing import TypeAlias
 
 import msgspec
 
-from .members import Rumour
+from .members import MemberUpdate
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
-    """Are you there? The answer is an `Ack` of the same number. `view` is the digest of the sender's view, 0 untold."""
+    """A gossip message that checks whether a node is alive. The receiver replies with an `Ack`.
+
+    `view` is the hash of the sender's member list, or 0.
+    """
 
     seq: int
     view: int = 0
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """I am. Also passed on for a member that was pinged on behalf of another."""
+    """The reply to the `Ping` with the same `seq`. A node that probed indirectly also forwards it to the requester."""
 
     seq: int
     view: int = 0
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Ping that member for me; pass its `Ack` on, or send a `Nack` if none comes."""
+class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+    """SWIM's ping-req, which asks the receiver to ping a member and to reply with an `Ack` or a `Nack`."""
 
     seq: int
     name: str
@@ -33,48 +36,51 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """I have asked, it did not answer: so you and I hear each other."""
+    """A gossip reply that reports that a ping on behalf of another node was not answered.
+
+    It shows the requester that the relaying node itself is reachable.
+    """
 
     seq: int
 
 
 class Sync(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """My view, as the digest of each of its parts; who gets it sends the members of parts that differ.
+    """A gossip message with checksums of the sender's member list. The receiver sends back the entries that differ.
 
-    `answer`: it is the answer to one, and gets none itself.
+    `answer` is True for the reply to a `Sync`, which does not trigger another `Sync`.
     """
 
     sums: tuple[int, ...]
     answer: bool = False
 
 
-Message: TypeAlias = Ping | Ack | Ask | Nack | Sync
+Message: TypeAlias = Ping | Ack | PingReq | Nack | Sync
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One datagram's content."""
+    """The content of one gossip datagram."""
 
-    of: str  # name of the sender
-    epoch: int  # of the sender's process
-    to: str  # name of the receiver; empty if only its address is known. Others ignore the packet.
-    parts: tuple[Message, ...] = ()  # messages
-    rumours: tuple[Rumour, ...] = ()  # ride along
+    of: str  # The sender's name.
+    epoch: int  # The epoch of the sender's process.
+    to: str  # The receiver's name, or empty if only its address is known. Other nodes ignore the packet.
+    parts: tuple[Message, ...] = ()
+    updates: tuple[MemberUpdate, ...] = ()  # Piggybacked membership updates.
 
     @property
     def size(self) -> int:
-        """Bytes without the seal, at most."""
-        return envelope(self.of, self.to) + sum(map(size_of, self.parts)) + sum(r.size for r in self.rumours)
+        """An upper bound on the encoded size of the gossip packet in bytes, excluding authentication."""
+        return envelope(self.of, self.to) + sum(map(size_of, self.parts)) + sum(r.size for r in self.updates)
 
 
 def envelope(of: str, to: str) -> int:
-    """Bytes of an empty packet, at most."""
+    """Return an upper bound on the size of a gossip packet without any messages, in bytes."""
     return len(of) + len(to) + 24
 
 
 def size_of(part: Message) -> int:
-    """Bytes of a message, at most."""
+    """Return an upper bound on the encoded size of a gossip message, in bytes."""
     if isinstance(part, Sync):
         return 8 + 9 * len(part.sums)
-    if isinstance(part, Ask):
+    if isinstance(part, PingReq):
         return 24 + len(part.name) + len(part.host)
     return 24

@@ -1,4 +1,4 @@
-"""Packets on their way out; each takes along the rumours that fit. And whom to send to, where chance decides."""
+"""Builds outgoing packets, piggybacks membership updates on them, and selects random recipients."""
 
 from __future__ import annotations
 
@@ -7,73 +7,83 @@ from typing import Final
 
 from reknit.config.address import Address
 
-from .broadcast_queue import Spread
-from .config import Preset, Self
-from .members import Rumour, State, View
+from .broadcast_queue import BroadcastQueue
+from .config import LocalNode, Preset
+from .members import MemberList, MemberUpdate, State
 from .messages import Message, Packet, envelope, size_of
 
-ROOM: Final = 1400 - 64  # bytes of a packet, without the seal
+MAX_PACKET: Final = 1400 - 64  # Maximum packet size in bytes, excluding authentication.
 
 
-class Outgoing:
-    """What one node sends; its other parts find here what all of them need: who it is, its view, figures and chance."""
+class Outbox:
+    """Builds and queues the outgoing gossip packets of the local node.
 
-    def __init__(self, me: Self, view: View, preset: Preset, chance: random.Random) -> None:
-        self.me = me  # as it is now: a node takes a greater epoch if its clock was set back
+    It also holds the node's identity, member list, parameters and RNG, which the other gossip components share.
+    """
+
+    def __init__(self, me: LocalNode, view: MemberList, preset: Preset, rng: random.Random) -> None:
+        self.me = me  # Replaced with a higher epoch if the clock turns out to have been set back.
         self.view = view
         self.preset = preset
-        self.chance = chance
-        self.spread = Spread(preset.retransmit)
+        self.rng = rng
+        self.broadcasts = BroadcastQueue(preset.retransmit)
         self._packets: list[tuple[Address, Packet]] = []
 
-    def draw(self, number: int, *but: str) -> list[str]:
-        """Draw up to so many different members that are there, without this node and some others."""
-        size, left_out = self.view.count(), {self.me.name, *but}
-        if size <= 2 * number + len(left_out):
-            there = [name for name in self.view.names() if name not in left_out]
-            return self.chance.sample(there, min(number, len(there)))
+    def random_members(self, number: int, *exclude: str) -> list[str]:
+        """Return up to `number` distinct random live nodes, excluding the local node and the given names."""
+        size, excluded = self.view.count(), {self.me.name, *exclude}
+        if size <= 2 * number + len(excluded):
+            candidates = [name for name in self.view.names() if name not in excluded]
+            return self.rng.sample(candidates, min(number, len(candidates)))
         found: dict[str, None] = {}
         for _ in range(8 * number):
-            name = self.view.at(self.chance.randrange(size))
-            if name not in left_out and self.view.present(name):
+            name = self.view.at(self.rng.randrange(size))
+            if name not in excluded and self.view.present(name):
                 found[name] = None
                 if len(found) == number:
                     break
         return list(found)
 
     def take(self) -> list[tuple[Address, Packet]]:
-        """Return the packets to send, once."""
+        """Return the gossip packets that are waiting to be sent, with their addresses, and clear the queue."""
         packets, self._packets = self._packets, []
         return packets
 
-    def send(self, name: str, parts: tuple[Message, ...], first: Rumour | None = None) -> None:
-        """Send to a member, if it is known; what is held against it goes along, unless `first` is to."""
-        held = self.view.get(name)
-        if held is not None:
-            if first is None and held.state:
-                first = held
-            self.post((held.host, held.port), name, parts, first)
+    def send(self, name: str, parts: tuple[Message, ...], first: MemberUpdate | None = None) -> None:
+        """Queue a gossip packet with these messages for the named node, if its address is known.
+
+        The packet includes the membership update `first`. By default, that is any update that claims the recipient has
+        failed or left, so that the recipient can refute it.
+        """
+        known = self.view.get(name)
+        if known is not None:
+            if first is None and known.state:
+                first = known
+            self.post((known.host, known.port), name, parts, first)
 
     def answer(self, name: str, source: Address, part: Message) -> None:
-        """Send to where a packet of this member came from; what is held against it goes along."""
-        self.post(source, name, (part,), self.known_bad(name))
+        """Queue a reply to a gossip packet.
 
-    def post(self, address: Address, name: str, parts: tuple[Message, ...], first: Rumour | None) -> None:
-        """Send to an address: parts, one rumour in any case, and others that fit."""
-        rumours: tuple[Rumour, ...] = ()
-        if first is not None or len(self.spread):
-            rumours = self.spread.take(self.room(name) - sum(map(size_of, parts)), self.view.size, first)
-        self._packets.append((address, Packet(self.me.name, self.me.epoch, name, parts, rumours)))
+        If the sender is suspected of failure, the reply also informs it of that.
+        """
+        self.post(source, name, (part,), self.accusation(name))
 
-    def post_rumours(self, address: Address, name: str, rumours: tuple[Rumour, ...]) -> None:
-        """Send these rumours and nothing else; they fit."""
-        self._packets.append((address, Packet(self.me.name, self.me.epoch, name, (), rumours)))
+    def post(self, address: Address, name: str, parts: tuple[Message, ...], first: MemberUpdate | None) -> None:
+        """Queue a gossip packet for an address, filling its free space with `first` and other membership updates."""
+        updates: tuple[MemberUpdate, ...] = ()
+        if first is not None or len(self.broadcasts):
+            updates = self.broadcasts.take(self.budget(name) - sum(map(size_of, parts)), self.view.size, first)
+        self._packets.append((address, Packet(self.me.name, self.me.epoch, name, parts, updates)))
 
-    def room(self, name: str) -> int:
-        """Bytes that a packet to this member has for parts and rumours."""
-        return ROOM - envelope(self.me.name, name)
+    def post_updates(self, address: Address, name: str, updates: tuple[MemberUpdate, ...]) -> None:
+        """Queue a gossip packet that contains only these membership updates. The caller must ensure that they fit."""
+        self._packets.append((address, Packet(self.me.name, self.me.epoch, name, (), updates)))
 
-    def known_bad(self, name: str) -> Rumour | None:
-        """What is held against a member, so that it hears of it and can refute."""
-        held = self.view.get(name)
-        return held if held is not None and held.state != State.ALIVE else None
+    def budget(self, name: str) -> int:
+        """Return the bytes available for messages and membership updates in a gossip packet to the named node."""
+        return MAX_PACKET - envelope(self.me.name, name)
+
+    def accusation(self, name: str) -> MemberUpdate | None:
+        """Return the update that claims that a node has failed or left, if any, so that the node can refute it."""
+        known = self.view.get(name)
+        return known if known is not None and known.state != State.ALIVE else None

@@ -1,7 +1,7 @@
-"""SWIM's turn: one member after the other is pinged; who does not answer is asked for through others.
+"""SWIM's failure detector, which pings the members in turn and falls back to indirect probes.
 
-In each round everybody is probed once, in an order of the node's own: steps of a stride that has no common divisor with
-the number of members, which is a permutation that needs no memory. So the worst case is bounded by two rounds.
+Each round probes every member once, in a random order. The order uses a stride that is coprime to the number of
+members, which yields a permutation without storing one. A failed member is thus probed within two rounds.
 """
 
 from __future__ import annotations
@@ -11,41 +11,41 @@ import math
 import random
 from collections.abc import Iterator
 
-from .lifeguard import Health
-from .members import Rumour, View
-from .messages import Ack, Ask, Ping
-from .outbox import Outgoing
+from .lifeguard import LocalHealth
+from .members import MemberList, MemberUpdate
+from .messages import Ack, Ping, PingReq
+from .outbox import Outbox
 
 
 @dataclasses.dataclass(slots=True)
 class Probe:
-    """A probe under way."""
+    """A liveness check of another node that is waiting for a reply to its pings."""
 
-    of: Rumour  # what held of the member when it began
-    seq: int  # number of its pings
-    asked_at: float  # when others are asked
-    ends_at: float  # when it is suspected
-    helpers: int = 0  # how many were asked
-    nacks: int = 0  # how many of them said that they got no answer
-    answered: bool = False  # an acknowledgement came
+    of: MemberUpdate  # The target's state when the probe started.
+    seq: int  # Sequence number of the probe's pings.
+    indirect_at: float  # When the indirect probes are sent.
+    ends_at: float  # When the probe fails.
+    indirect_probes: int = 0  # Number of indirect probes sent.
+    nacks: int = 0  # Number of negative acknowledgments received.
+    answered: bool = False  # Whether an acknowledgment has arrived.
 
 
-class Turn:
-    """Whose turn it is."""
+class ProbeOrder:
+    """Selects the next node to ping for failure detection, in a randomized round-robin order."""
 
-    def __init__(self, me: str, chance: random.Random) -> None:
+    def __init__(self, me: str, rng: random.Random) -> None:
         self._me = me
-        self._chance = chance
+        self._rng = rng
         self._size = 0
         self._left = 0
         self._at = 0
         self._stride = 1
 
-    def next(self, view: View) -> str | None:
-        """Return the next member to probe, None if there is no other."""
+    def next(self, view: MemberList) -> str | None:
+        """Return the name of the next node to ping, or ``None`` if there are no other live nodes."""
         for _ in range(view.count() + self._left + 1):
             if self._left == 0 or self._size > view.count():
-                self._begin(view.count())
+                self._start_round(view.count())
             if self._size == 0:
                 return None
             self._left -= 1
@@ -55,93 +55,93 @@ class Turn:
                 return name
         return None
 
-    def _begin(self, size: int) -> None:
+    def _start_round(self, size: int) -> None:
         self._size = self._left = size
         if size == 0:
             return
-        self._at = self._chance.randrange(size)
-        self._stride = self._chance.randrange(1, size) if size > 1 else 1
+        self._at = self._rng.randrange(size)
+        self._stride = self._rng.randrange(1, size) if size > 1 else 1
         while math.gcd(self._stride, size) != 1:
             self._stride = self._stride % size + 1
 
 
-class Probing:
-    """The probes of one node."""
+class Prober:
+    """Checks whether other nodes are alive by pinging them, first directly and then through other nodes."""
 
-    def __init__(self, outgoing: Outgoing, health: Health, numbers: Iterator[int], first: float) -> None:
-        self._outgoing = outgoing
-        self._view = outgoing.view
-        self._preset = outgoing.preset
+    def __init__(self, outbox: Outbox, health: LocalHealth, sequence: Iterator[int], first: float) -> None:
+        self._outbox = outbox
+        self._view = outbox.view
+        self._preset = outbox.preset
         self._health = health
-        self._numbers = numbers
-        self._turn = Turn(outgoing.me.name, outgoing.chance)
+        self._sequence = sequence
+        self._order = ProbeOrder(outbox.me.name, outbox.rng)
         self._probe: Probe | None = None
-        self._doubts: dict[int, tuple[Rumour, float]] = {}  # probe -> whom it was of, until when a late answer counts
+        self._failed: dict[int, tuple[MemberUpdate, float]] = {}  # Target and grace deadline of each failed probe.
         self._next = first
 
     def step(self, now: float) -> None:
-        """Go on with the probe under way, and begin the next one if it is time."""
+        """Handle the timeouts of the current liveness check, and ping the next node if that is due."""
         probe = self._probe
         if probe is not None:
             if probe.answered:
                 self._probe = None
             elif now >= probe.ends_at:
                 self._probe = None
-                missing = probe.helpers - probe.nacks
-                self._health.worse(missing if probe.helpers else 1)
-                self._doubts[probe.seq] = (probe.of, now + self._preset.patience)
-            elif now >= probe.asked_at and not probe.helpers:
-                self._ask_others(probe)
+                missing = probe.indirect_probes - probe.nacks
+                self._health.degrade(missing if probe.indirect_probes else 1)
+                self._failed[probe.seq] = (probe.of, now + self._preset.ack_grace)
+            elif now >= probe.indirect_at and not probe.indirect_probes:
+                self._probe_indirectly(probe)
         if self._probe is None and now >= self._next:
             self._next = max(self._next + self._preset.probe, now)
-            name = self._turn.next(self._view)
-            held = self._view.get(name) if name is not None else None
-            if held is not None:
-                seq = next(self._numbers)
-                ends = now + self._health.stretched(self._preset.probe)
-                self._probe = Probe(held, seq, now + self._preset.timeout, ends)
-                self._outgoing.send(held.name, (Ping(seq, self._view.digest),))
+            name = self._order.next(self._view)
+            known = self._view.get(name) if name is not None else None
+            if known is not None:
+                seq = next(self._sequence)
+                ends = now + self._health.scaled(self._preset.probe)
+                self._probe = Probe(known, seq, now + self._preset.timeout, ends)
+                self._outbox.send(known.name, (Ping(seq, self._view.digest),))
                 self._next = max(self._next, now + self._preset.probe)
 
     def acknowledged(self, ack: Ack) -> Probe | None:
-        """An acknowledgement came, of whatever ping: return the probe that it is the first answer to."""
-        self._doubts.pop(ack.seq, None)
+        """Handle a reply to a ping. Return the liveness check in progress if this is its first reply, else ``None``."""
+        self._failed.pop(ack.seq, None)
         probe = self._probe
         if probe is None or ack.seq != probe.seq or probe.answered:
             return None
         probe.answered = True
-        self._health.better()
+        self._health.improve()
         return probe
 
     def nack(self, seq: int) -> None:
-        """One that was asked for help got no answer either."""
+        """Record that a node that was asked to relay a ping got no reply from the target."""
         if self._probe is not None and self._probe.seq == seq:
             self._probe.nacks += 1
 
-    def unanswered(self, now: float) -> Iterator[Rumour]:
-        """Yield, once, whom no late answer came of in time."""
-        for seq in [seq for seq, (_, until) in self._doubts.items() if now >= until]:
-            of, _ = self._doubts.pop(seq)
+    def unanswered(self, now: float) -> Iterator[MemberUpdate]:
+        """Yield each node that did not reply to a ping within the grace period. Each failure is yielded only once."""
+        for seq in [seq for seq, (_, until) in self._failed.items() if now >= until]:
+            of, _ = self._failed.pop(seq)
             yield of
 
-    def put_off(self, seconds: float) -> None:
-        """This process did not run for so long: others had no chance to be heard."""
-        self._doubts = {seq: (of, until + seconds) for seq, (of, until) in self._doubts.items()}
+    def extend(self, seconds: float) -> None:
+        """Extend all ping timeouts by `seconds`, because the local process was suspended and could not get replies."""
+        self._failed = {seq: (of, until + seconds) for seq, (of, until) in self._failed.items()}
         if self._probe is not None:
-            self._probe.asked_at += seconds
+            self._probe.indirect_at += seconds
             self._probe.ends_at += seconds
 
     def due(self) -> list[float]:
-        """When there will be something to do."""
+        """Return the times at which the next ping is due and at which pending pings time out."""
         probe = self._probe
-        times = [self._next] if probe is None or probe.answered else [probe.ends_at, probe.asked_at]
-        times += [until for _, until in self._doubts.values()]
+        times = [self._next] if probe is None or probe.answered else [probe.ends_at, probe.indirect_at]
+        times += [until for _, until in self._failed.values()]
         return times
 
-    def _ask_others(self, probe: Probe) -> None:
-        ask = Ask(probe.seq, probe.of.name, probe.of.host, probe.of.port)
-        helpers = self._outgoing.draw(self._preset.helpers, probe.of.name)
-        probe.helpers = len(helpers)
-        probe.asked_at = math.inf
+    def _probe_indirectly(self, probe: Probe) -> None:
+        request = PingReq(probe.seq, probe.of.name, probe.of.host, probe.of.port)
+        helpers = self._outbox.random_members(self._preset.indirect_probes, probe.of.name)
+        probe.indirect_probes = len(helpers)
+        probe.indirect_at = math.inf
         for name in helpers:
-            self._outgoing.send(name, (ask,))
+            self._outbox.send(name, (request,))

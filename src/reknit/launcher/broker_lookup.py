@@ -1,7 +1,7 @@
-"""The way to a broker: one that is given, the one of `reknit up`, or one of the job's own, which is started here.
+"""Finds a job's broker: the one given with `--nats`, the one of `reknit up`, or the job's own.
 
-Used like this: `with reading(settings, job) as (endpoint, live): …` for the verbs that look; `run` and `up` hold the
-control of a folder themselves and use `start_broker`.
+Commands that inspect a job use `with reading(home, job) as (endpoint, live): ...`. `reknit run` and `reknit up` lock a
+control directory themselves and call `start_broker`.
 """
 
 from __future__ import annotations
@@ -19,47 +19,58 @@ import msgspec
 from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import ControlFolder, Home, JobFolder, lock, read_endpoint
+from reknit.config.home import ControlDirectory, Home, JobDirectory, lock, read_endpoint
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.security.key_file import read_key
 
 from .embedded_broker import Broker, Credentials
 
 DEFAULT_PORT = 4222
-READ = "read"  # what a verb that only looks writes into the lock: others wait for it, since it is soon done
-PATIENCE = 15.0  # seconds to wait for another process that is about to be done with a store
+READ = "read"  # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
+READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a broker's store.
 
 
 def given(nats: str, replicas: int = 0) -> Endpoint:
-    """Turn the setting `nats` into an endpoint: an address, several of one cluster with commas, or a file that has one.
+    """Parse the value of `--nats` into the URL and credentials of a NATS broker.
 
-    With 0 `replicas` the file says on how many brokers each event is stored, else as many as is good.
+    Args:
+        nats: An address, comma-separated addresses of one cluster, an endpoint.json, or a credentials file.
+        replicas: Number of brokers that store each event. 0 uses the value in the file, or else the default.
+
+    Raises:
+        UsageError: If the address or file is invalid.
     """
     file = Path(nats.removeprefix("@"))
     if nats.startswith("@") or nats.endswith(".json"):
-        endpoint = _of_key(file) or read_endpoint(file)
+        endpoint = _endpoint_in_credentials(file) or read_endpoint(file)
         if not file.exists():
-            raise UsageError(f"{file} does not exist", hint="give the endpoint.json of a job's folder, or an address")
+            raise UsageError(
+                f"{file} does not exist",
+                hint="set --nats to a broker's address, or to the endpoint.json in a job's directory",
+            )
         if endpoint is None:
-            raise UsageError(f"{file} does not hold an endpoint", hint="give the endpoint.json of a job's folder")
+            raise UsageError(
+                f"{file} is not an endpoint file", hint="set --nats to the endpoint.json in a job's directory"
+            )
         return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
-    brokers = [_broker(part.strip()) for part in nats.split(",")]
+    brokers = [_parse_address(part.strip()) for part in nats.split(",")]
     logins = {(broker.user, broker.password) for broker in brokers} - {("", "")}
     if len(logins) > 1:
         raise UsageError(
-            f"{_hidden(nats)!r} names several brokers with different credentials",
-            hint="brokers of one cluster let the same user in; give the credentials with one of them",
+            f"{_without_credentials(nats)!r} names several brokers with different credentials",
+            hint="all brokers of a cluster accept the same user; include the credentials in only one address",
         )
     user, password = next(iter(logins), ("", ""))
     url = ",".join(broker.url for broker in brokers)
     endpoint = Endpoint(url=url, user=user, password=password, replicas=replicas)
-    if system := os.environ.get("REKNIT_NATS_SYSTEM_PASSWORD"):  # as in infra/nats
+    # The user name matches the configuration in infra/nats.
+    if system := os.environ.get("REKNIT_NATS_SYSTEM_PASSWORD"):
         return msgspec.structs.replace(endpoint, system_user="system", system_password=system)
     return endpoint
 
 
-def _of_key(file: Path) -> Endpoint | None:
-    """The broker that a key file names; None if it is no key file."""
+def _endpoint_in_credentials(file: Path) -> Endpoint | None:
+    """Return the broker endpoint that a credentials file specifies, or None if `file` is not a credentials file."""
     path = str(file.absolute())
     try:
         if b'"credentials"' not in file.read_bytes():
@@ -67,14 +78,20 @@ def _of_key(file: Path) -> Endpoint | None:
     except OSError:
         return None
     if file.stat().st_mode & 0o007:
-        raise UsageError(f"the key {file} is open to all users of this machine", hint=f"chmod 600 {file}")
+        raise UsageError(
+            f"the credentials file {file} is accessible to all users of this machine",
+            hint=f"restrict its permissions with `chmod 600 {file}`",
+        )
     if not read_key(path).url:
-        raise UsageError(f"the key {file} names no broker", hint="make one that does: reknit secure node NAME")
+        raise UsageError(
+            f"the credentials file {file} has no broker address",
+            hint="create a new file with `reknit secure node NAME`",
+        )
     return Endpoint(url=read_key(path).url, key=path)
 
 
-def _broker(nats: str) -> Endpoint:
-    """One broker's address."""
+def _parse_address(nats: str) -> Endpoint:
+    """Parse the address of a single broker."""
     url = urllib.parse.urlsplit(nats if "://" in nats else f"nats://{nats}")
     try:
         port = url.port or DEFAULT_PORT
@@ -83,8 +100,8 @@ def _broker(nats: str) -> Endpoint:
     known = url.scheme in {"nats", "tls"} and bool(url.hostname) and not url.path.strip("/")
     if not known or url.hostname is None or port < 0 or any(c.isspace() for c in nats):
         raise UsageError(
-            f"{_hidden(nats)!r} is not the address of a broker",
-            hint="write nats://user:password@host:port or host:port, several of one cluster with commas between them",
+            f"invalid broker address {_without_credentials(nats)!r}",
+            hint="use nats://user:password@host:port or host:port, and separate the brokers of a cluster with commas",
         )
     return Endpoint(
         url=f"{url.scheme}://{join(url.hostname, port)}",
@@ -93,47 +110,51 @@ def _broker(nats: str) -> Endpoint:
     )
 
 
-def _hidden(nats: str) -> str:
+def _without_credentials(nats: str) -> str:
     return ",".join(part.strip().rpartition("@")[2] for part in nats.split(","))
 
 
-def key_of(folder: ControlFolder, what: str = "password") -> str:
-    """What tells one store from another: the password that its broker made for itself; empty if it has no store."""
+def store_id(directory: ControlDirectory, what: str = "password") -> str:
+    """Return a value that identifies a broker's data directory, or an empty string if the directory has no data.
+
+    The value is the field `what` of the `credentials.json` in that directory.
+    """
     try:
-        return str(json.loads((folder.store / "credentials.json").read_text())[what])
+        return str(json.loads((directory.store / "credentials.json").read_text())[what])
     except (OSError, ValueError, KeyError, TypeError):
         return ""
 
 
-def folder_of(home: Home, job: JobFolder) -> ControlFolder | None:
-    """The folder whose store holds the job's log; None: a broker that is not ours, told in endpoint.json."""
+def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
+    """Return the local directory that stores the job's event log, or None if the job uses an external broker."""
     endpoint = job.endpoint()
     what = "server_name" if endpoint is not None and endpoint.key else "password"
     known = (endpoint.store or endpoint.password) if endpoint is not None else ""
-    if known and known == key_of(home.up, what):
+    if known and known == store_id(home.up, what):
         return home.up
-    own = key_of(job, what)
+    own = store_id(job, what)
     if own and (endpoint is None or known == own):
         return job
     return None
 
 
 def start_broker(
-    folder: ControlFolder,
+    directory: ControlDirectory,
     *,
     port: int = 0,
     host: str = "",
     any_port: bool = False,
     credentials: Credentials | None = None,
 ) -> Broker:
-    """Start the broker over a folder's store; the caller holds the folder's control.
+    """Start a NATS broker that stores its data in `directory`. The caller must hold the directory's lock.
 
-    Port 0: the one it had before, or a free one. With `any_port` a free one also where somebody else has taken that.
+    Port 0 reuses the broker's previous port, or selects a free one. With `any_port`, a free port is also selected if
+    the previous port is in use.
     """
-    wait_for_store(folder.store)
-    secure = Home(folder.home).secure
+    wait_for_store(directory.store)
+    secure = Home(directory.home).secure
     broker = Broker(
-        folder.store,
+        directory.store,
         port,
         host=host or loopback(),
         die_with_parent=True,
@@ -143,16 +164,16 @@ def start_broker(
     try:
         broker.start()
     except UsageError:
-        kept = folder.store / "port"
-        if port or not any_port or not kept.is_file():
+        port_file = directory.store / "port"
+        if port or not any_port or not port_file.is_file():
             raise
-        kept.unlink()
+        port_file.unlink()
         broker.start()
     return broker
 
 
 def wait_for_store(store: Path) -> None:
-    """A broker whose launcher was killed is itself being killed just now: wait for the kernel to be done with it."""
+    """Wait up to 5 seconds for a previous broker process to exit and unlock the data directory `store`."""
     try:
         fd = os.open(store / "lock", os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -164,46 +185,49 @@ def wait_for_store(store: Path) -> None:
 
 
 @contextlib.contextmanager
-def reading(home: Home, job: JobFolder) -> Iterator[tuple[Endpoint, bool]]:
-    """Reach the log of a job: at its living broker (True), else at one that is started only to read (False)."""
-    folder = folder_of(home, job)
-    if folder is None:
+def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
+    """Yield the endpoint of the broker with the job's event log, and whether that broker was already running.
+
+    If the broker is not running, a temporary one is started for the duration of the context.
+    """
+    directory = store_directory(home, job)
+    if directory is None:
         endpoint = job.endpoint()
         if endpoint is None:
             raise ControlPlaneUnreachable(
-                f"it is not known where the log of job {job.name!r} is", hint="say where its broker is with --nats"
+                f"cannot find the event log of job {job.name!r}", hint="set --nats to the address of the job's broker"
             )
         yield endpoint, True
         return
-    with folder.control(READ, wait=0.3) as mine:
-        if mine:
-            with _for_a_moment(folder) as endpoint:
+    with directory.control(READ, wait=0.3) as acquired:
+        if acquired:
+            with _temporary_broker(directory) as endpoint:
                 yield endpoint, False
             return
     with contextlib.ExitStack() as stack:
-        deadline = time.monotonic() + PATIENCE
-        while folder.holder().startswith(READ):
-            if stack.enter_context(folder.control(READ, wait=0.2)):
-                yield stack.enter_context(_for_a_moment(folder)), False
+        deadline = time.monotonic() + READER_TIMEOUT
+        while directory.holder().startswith(READ):
+            if stack.enter_context(directory.control(READ, wait=0.2)):
+                yield stack.enter_context(_temporary_broker(directory)), False
                 return
             if time.monotonic() > deadline:
-                raise ControlPlaneUnreachable(f"the log of job {job.name!r} is being read by {folder.holder()}")
-        live = folder.endpoint()
+                raise ControlPlaneUnreachable(f"the event log of job {job.name!r} is locked by {directory.holder()}")
+        live = directory.endpoint()
         if live is None:
             raise ControlPlaneUnreachable(
-                f"the broker of {folder.path} is starting or ending", hint="try again in a moment"
+                f"the broker of {directory.path} is starting or stopping", hint="try again in a moment"
             )
         yield live, True
 
 
 @contextlib.contextmanager
-def _for_a_moment(folder: ControlFolder) -> Iterator[Endpoint]:
-    kept = folder.store / "port"
-    before = kept.read_text() if kept.is_file() else ""
-    broker = start_broker(folder, any_port=True)
+def _temporary_broker(directory: ControlDirectory) -> Iterator[Endpoint]:
+    port_file = directory.store / "port"
+    before = port_file.read_text() if port_file.is_file() else ""
+    broker = start_broker(directory, any_port=True)
     try:
         yield broker.endpoint
     finally:
         broker.stop()
-        if before:  # nodes elsewhere may still look for the broker where it was
-            kept.write_text(before)
+        if before:  # Other nodes may still expect the broker on its previous port.
+            port_file.write_text(before)

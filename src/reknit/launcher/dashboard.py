@@ -20,24 +20,27 @@ from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.settings import Settings
 from reknit.runtime.errors import ControlPlaneUnreachable
-from reknit.runtime.prctl import mortal
+from reknit.runtime.prctl import with_parent_death_signal
 
 from . import output
-from .job_reader import JobReader, looking
+from .job_reader import JobReader, open_job
 
-READY = 1800.0  # seconds to read the log of some months
-SOON = 3.0  # seconds after which it is said that it takes its time
+_STARTUP_TIMEOUT = 1800.0  # Seconds allowed for replaying the event log, which can span months.
+_NOTICE_DELAY = 3.0  # Seconds after which the user is informed that the replay is still running.
 
 
 def open_dashboard(settings: Settings) -> int:
-    """Print the URL of the dashboard. If no monitor serves it, serve it until Ctrl-C. Return the exit code."""
-    for number in (signal.SIGTERM, signal.SIGINT):  # a shell has those that it starts with `&` ignore the latter
+    """Print the URL of a job's dashboard, and return the exit code.
+
+    If no monitor service is serving the dashboard, this function serves it until Ctrl-C.
+    """
+    for number in (signal.SIGTERM, signal.SIGINT):  # A shell starts background commands with SIGINT ignored.
         signal.signal(number, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="reknit-page-") as place:
-        process = asyncio.run(_find(settings, Path(place)))
+    with tempfile.TemporaryDirectory(prefix="reknit-dashboard-") as directory:
+        process = asyncio.run(_find(settings, Path(directory)))
         if process is None:
             return 0
-        output.note("Ctrl-C ends the page")
+        output.note("serving the dashboard; press Ctrl-C to stop")
         try:
             code = process.wait()
         except KeyboardInterrupt:
@@ -47,77 +50,79 @@ def open_dashboard(settings: Settings) -> int:
         return 1 if code else 0
 
 
-async def _find(settings: Settings, place: Path) -> subprocess.Popen[bytes] | None:
-    """Say where the page is; the process that serves it if it is ours."""
-    async with looking(settings) as look:
-        known = await _of_monitor(look)
+async def _find(settings: Settings, directory: Path) -> subprocess.Popen[bytes] | None:
+    """Print the dashboard's URL. Return the server process if one had to be started."""
+    async with open_job(settings) as reader:
+        known = await _find_monitor(reader)
         if known:
-            _say(*known, look)
+            _print_url(*known, reader)
             return None
-        process = _serve(look, place)
-        port = await _port(process, place / "port")
-        _say(f"http://{join(loopback(), port)}", str(place / "token"), look)
+        process = _serve(reader, directory)
+        port = await _port(process, directory / "port")
+        _print_url(f"http://{join(loopback(), port)}", str(directory / "token"), reader)
         return process
 
 
-async def _of_monitor(look: JobReader) -> tuple[str, str] | None:
-    """Address and token file of a monitor that knows the job, and whose page can be reached from here."""
-    if not look.live:
+async def _find_monitor(reader: JobReader) -> tuple[str, str] | None:
+    """Return the address and token file of a reachable monitor service that knows the job, or None."""
+    if not reader.live:
         return None
     try:
-        about = json.loads(await look.bus.request("monitor", "ping", timeout=1.0))
+        about = json.loads(await reader.bus.request("monitor", "ping", timeout=1.0))
         address = str(about["http"])
-        await asyncio.to_thread(_answers, f"{address}/runs?{urlencode({'job': look.job})}")
+        await asyncio.to_thread(_probe, f"{address}/runs?{urlencode({'job': reader.job})}")
     except HTTPError as error:
         if error.code != 401 or not os.access(about.get("token_file", ""), os.R_OK):
             return None
     except (ControlPlaneUnreachable, URLError, OSError, KeyError, ValueError):
-        return None  # there is none, or it listens on the loopback address of another machine
+        return None  # No monitor is running, or it listens only on another machine's loopback address.
     return address, str(about.get("token_file", ""))
 
 
-def _answers(url: str) -> None:
-    with urllib.request.urlopen(url, timeout=2.0) as answer:  # noqa: S310 - a monitor has said it
-        answer.read()
+def _probe(url: str) -> None:
+    with urllib.request.urlopen(url, timeout=2.0) as response:  # noqa: S310 - the URL comes from the monitor service
+        response.read()
 
 
-def _serve(look: JobReader, place: Path) -> subprocess.Popen[bytes]:
+def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
     env = {
-        child_process_env.ENDPOINT: child_process_env.to_env(look.endpoint),
-        "REKNIT_HOME": str(look.folder.home),
-        "REKNIT_MONITOR_PORT_FILE": str(place / "port"),
-        "REKNIT_MONITOR_TOKEN_FILE": str(place / "token"),
+        child_process_env.ENDPOINT: child_process_env.to_env(reader.endpoint),
+        "REKNIT_HOME": str(reader.directory.home),
+        "REKNIT_MONITOR_PORT_FILE": str(directory / "port"),
+        "REKNIT_MONITOR_TOKEN_FILE": str(directory / "token"),
     }
-    command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone", look.job]
-    command += ["--live"] if look.live else []
-    return subprocess.Popen(mortal(command), env=os.environ | env, stdin=subprocess.DEVNULL, start_new_session=True)
+    command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone", reader.job]
+    command += ["--live"] if reader.live else []
+    return subprocess.Popen(
+        with_parent_death_signal(command), env=os.environ | env, stdin=subprocess.DEVNULL, start_new_session=True
+    )
 
 
 async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
-    """Wait until the log is read and the page is served."""
-    began = time.monotonic()
-    deadline, patient = began + READY, False
+    """Wait until the dashboard server has loaded the event log, and return its port."""
+    started = time.monotonic()
+    deadline, notified = started + _STARTUP_TIMEOUT, False
     while time.monotonic() < deadline and process.poll() is None:
-        said = file.read_text().strip() if file.exists() else ""
-        if said.isdecimal():
-            return int(said)
-        if said:
+        content = file.read_text().strip() if file.exists() else ""
+        if content.isdecimal():
+            return int(content)
+        if content:
             process.terminate()
-            raise ControlPlaneUnreachable(f"no page: {said}")
-        if not patient and time.monotonic() - began > SOON:
-            patient = True
-            output.note("reading the log")
+            raise ControlPlaneUnreachable(f"failed to start the dashboard: {content}")
+        if not notified and time.monotonic() - started > _NOTICE_DELAY:
+            notified = True
+            output.note("reading the event log")
         await asyncio.sleep(0.05)
     process.kill()
-    raise ControlPlaneUnreachable("the page's process did not get ready")
+    raise ControlPlaneUnreachable("failed to start the dashboard: its server exited or timed out")
 
 
-def _say(address: str, token_file: str, look: JobReader) -> None:
-    url = f"{address}/?{urlencode({'job': look.job})}"
-    if look.endpoint.key:  # links are passed on, and stay in a browser's history
-        shown = Path(token_file).read_text().strip() if output.at_terminal(sys.stderr) else f"it is in {token_file}"
-        output.note(f"the page asks for a token: {shown}")
+def _print_url(address: str, token_file: str, reader: JobReader) -> None:
+    url = f"{address}/?{urlencode({'job': reader.job})}"
+    if reader.endpoint.key:  # Keep the token out of the URL, because URLs are shared and stay in the browser's history.
+        shown = Path(token_file).read_text().strip() if output.at_terminal(sys.stderr) else f"see {token_file}"
+        output.note(f"dashboard token: {shown}")
     elif token_file and output.at_terminal(sys.stdout) and os.access(token_file, os.R_OK):
-        # behind the #: a browser sends that to nobody, so it is in no log
+        # Browsers do not send the fragment to the server, so the token appears in no log.
         url += f"#token={Path(token_file).read_text().strip()}"
     output.data(url)

@@ -1,4 +1,4 @@
-"""The hosts that shall take part, read where `--discover` says so and told to the job when they change."""
+"""Reads the host list of `--discover` periodically, and publishes its changes to the job."""
 
 from __future__ import annotations
 
@@ -11,42 +11,45 @@ from reknit.events import HostsListed, ListedHost
 
 from .observer import Observer
 
-Say = Callable[[str, bool], None]
+Notify = Callable[[str, bool], None]
 Known = Sequence[ListedHost]
 
 
 class HostReader:
-    """Reads a list again and again; what is new in it goes to the log.
+    """Polls a host list and publishes changes to the event log.
 
-    Each node that has the list reads it. So that nodes which see different lists do not contradict each other for ever,
-    one tells it only when its own has changed, or when it begins and the log holds another one.
+    Every node with `--discover` reads the list. A node publishes only when its own list changes, or at startup if the
+    event log has a different list. Nodes that see different lists therefore do not overwrite each other forever.
     """
 
-    def __init__(self, where: Source, *, every: float, say: Say) -> None:
-        """Prepare."""
+    def __init__(self, where: Source, *, every: float, notify: Notify) -> None:
+        """Initialize a reader that polls the host list in `where` at an interval of `every` seconds."""
         self._source = where
         self._every = every
-        self._say = say
+        self._notify = notify
 
     async def check(self) -> None:
-        """See that the list can be read, before anything is started."""
+        """Read the `--discover` host list once, so that an error is raised before any process is started."""
         await read(self._source)
 
-    async def tell(self, bus: Bus, seen: Observer, own: str) -> None:
-        """Read and tell until cancelled; `own`: this node's address as others reach it."""
+    async def run(self, bus: Bus, observer: Observer, own: str) -> None:
+        """Poll the `--discover` host list and publish its changes until canceled.
+
+        `own` is the address at which other nodes can reach this node.
+        """
         watch = Watch(self._source, own=own)
         first = True
         while True:
             try:
-                hosts = await watch.look()
-            except Exception as error:  # noqa: BLE001 - a list that is not read any more would go unnoticed
+                hosts = await watch.poll()
+            except Exception as error:  # noqa: BLE001 - polling must continue and report the error
                 hosts = None
-                self._say(f"hosts: {self._source} was not read: {type(error).__name__}: {error}", True)
-            for text in watch.news():
-                self._say(f"hosts: {text}", True)
-            if hosts is not None and not (first and _same(hosts, seen.status.hosts)):
-                event = HostsListed(run=seen.spec.run, hosts=hosts, source=f"{self._source} on {seen.node}")
-                bus.post(seen.status.job, event)
+                self._notify(f"failed to read the host list {self._source}: {type(error).__name__}: {error}", True)
+            for text in watch.take_messages():
+                self._notify(f"hosts: {text}", True)
+            if hosts is not None and not (first and _same(hosts, observer.status.hosts)):
+                event = HostsListed(run=observer.spec.run, hosts=hosts, source=f"{self._source} on {observer.node}")
+                bus.post(observer.status.job, event)
             first = first and hosts is None
             await asyncio.sleep(self._every)
 

@@ -1,7 +1,9 @@
-"""Finds the job that a command refers to, and reads its event log and status, whether or not the job is still running.
+"""Finds the job that a command refers to, and reads its event log and status, even after the job has finished.
 
-async with looking(settings, name) as reader:
-    log = await reader.log()
+Example::
+
+    async with open_job(settings) as reader:
+        log = await reader.log()
 """
 
 from __future__ import annotations
@@ -15,163 +17,171 @@ from typing import Any, TypeVar
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home, JobFolder
+from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
-from reknit.events import AnyPulse, JobFinished, JobSubmitted, WorkerHeartbeat
+from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, WorkerHeartbeat
 from reknit.events.subjects import valid_name
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.formatting import did_you_mean
 from reknit.security.key_file import ALL_JOBS, read_key
 from reknit.status.json_report import report
-from reknit.status.reducer import hear, see
+from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
 
 from . import broker_lookup, output
 
-_LISTEN = 0.6
+_HEARTBEAT_WINDOW = 0.6
 T = TypeVar("T")
 SOURCE = "cli"
-ANSWER = 0.4  # seconds that a node's launcher gets to say that it is there
+_REPLY_TIMEOUT = 0.4  # Seconds to wait for a launcher's reply to a liveness request.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobReader:
-    """One job within reach."""
+    """A connection to one job's broker, for reading the job's events and heartbeats."""
 
     bus: Bus
     job: str
-    folder: JobFolder
-    live: bool  # False: the broker was started only to read
-    endpoint: Endpoint  # where that is
+    directory: JobDirectory
+    live: bool  # False if the broker was started only to read the event log.
+    endpoint: Endpoint  # The broker's endpoint.
 
     async def log(self, areas: Sequence[str] | None = None) -> list[Received]:
-        """All stored events of the job, in order."""
+        """Return the job's stored events in order. `areas` optionally selects event categories, such as `worker`."""
         return await self.bus.backlog(job=self.job, areas=areas)
 
-    async def pulses(self, seconds: float) -> list[AnyPulse]:
-        """The newest heartbeat of each member that is heard within so many seconds; none if nothing is live."""
-        newest: dict[str, AnyPulse] = {}
+    async def heartbeats(self, seconds: float) -> list[AnyHeartbeat]:
+        """Collect heartbeats for `seconds`, and return the latest heartbeat of each worker and node.
+
+        The result is empty if the job's broker is not running.
+        """
+        latest: dict[str, AnyHeartbeat] = {}
         if self.live:
-            # a heartbeat comes four times a second
-            await self.bus.pulses(lambda _job, pulse: newest.update({_member(pulse): pulse}), job=self.job)
+            # Members send four heartbeats per second.
+            await self.bus.subscribe_heartbeats(
+                lambda _job, heartbeat: latest.update({_member(heartbeat): heartbeat}), job=self.job
+            )
             await asyncio.sleep(seconds)
-        return list(newest.values())
+        return list(latest.values())
 
     async def alive(self, nodes: Sequence[str]) -> set[str]:
-        """Which of these nodes have a launcher that answers."""
-        return await answering(self.bus, self.job, nodes) if self.live else set()
+        """Return the subset of `nodes` on which `reknit run` is running and responds to a ping."""
+        return await responding_nodes(self.bus, self.job, nodes) if self.live else set()
 
 
-def _member(pulse: AnyPulse) -> str:
-    return f"worker/{pulse.worker}" if isinstance(pulse, WorkerHeartbeat) else f"node/{pulse.node}"
+def _member(heartbeat: AnyHeartbeat) -> str:
+    return f"worker/{heartbeat.worker}" if isinstance(heartbeat, WorkerHeartbeat) else f"node/{heartbeat.node}"
 
 
-LIVES = "_run"  # verb that any of a job's launchers answers with the id of its run while that goes on
+ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
 
 
 def run_service(job: str) -> str:
-    """Name under which the launchers of a job answer; the verb is the node's name."""
+    """Return the NATS service name under which the `reknit run` processes of a job respond to pings."""
     return f"run-{job}"
 
 
-async def answering(bus: Bus, job: str, nodes: Sequence[str], *, within: float = ANSWER) -> set[str]:
-    """Which of these nodes have a launcher that answers within so many seconds."""
-    return await who_answers(bus, {node: (run_service(job), node) for node in nodes}, within)
+async def responding_nodes(bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT) -> set[str]:
+    """Return the subset of `nodes` on which `reknit run` responds to a ping in `within` seconds."""
+    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within)
 
 
-async def who_answers(bus: Bus, asked: Mapping[str, tuple[str, str]], within: float) -> set[str]:
-    """Which of these answer within so many seconds; each is asked by a service and a verb."""
+async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], within: float) -> set[str]:
+    """Ping several services concurrently, and return the keys of those that reply in `within` seconds.
 
-    async def asks(service: str, verb: str) -> bool:
+    Each value of `requests` is a pair of a service name and an endpoint name.
+    """
+
+    async def replies_to(service: str, request_name: str) -> bool:
         try:
-            await bus.request(service, verb, timeout=within)
+            await bus.request(service, request_name, timeout=within)
         except ControlPlaneUnreachable:
             return False
         return True
 
-    answers = await asyncio.gather(*(asks(*how) for how in asked.values()))
-    return {name for name, there in zip(asked, answers, strict=True) if there}
+    replies = await asyncio.gather(*(replies_to(*how) for how in requests.values()))
+    return {name for name, replied in zip(requests, replies, strict=True) if replied}
 
 
 @contextlib.asynccontextmanager
-async def looking(settings: Settings) -> AsyncIterator[JobReader]:
-    """Reach the job that is meant: the one named, else the most recent one (said on stderr)."""
+async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
+    """Connect to the broker of the job that `--job` selects, and yield a `JobReader` for it.
+
+    If no job is specified, the most recent job is used and its name is printed to stderr.
+    """
     home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
-    folder = None if control.nats or _of_others(home, name) else folder_here(home, name)
-    if folder is not None:
-        with broker_lookup.reading(home, folder) as (found, live):
-            endpoint = found.acting_as("", folder.name)
+    directory = None if control.nats or _is_remote_job(home, name) else local_job_directory(home, name)
+    if directory is not None:
+        with broker_lookup.reading(home, directory) as (found, live):
+            endpoint = found.acting_as("", directory.name)
             async with _connected(endpoint) as bus:
-                yield JobReader(bus, folder.name, folder, live, endpoint)
+                yield JobReader(bus, directory.name, directory, live, endpoint)
         return
     known = broker_lookup.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
     if known is None:
         raise unknown(name, [job.name for job in home.jobs()])
     only = read_key(known.key).job if known.key else ALL_JOBS
-    if known.key and not name:  # a connection with a key is one of a single job
+    if known.key and not name:  # A connection with credentials is scoped to one job, so find the job first.
         async with _connected(known) as bus:
-            name = await _on_broker(bus, name, only)
+            name = await _resolve_on_broker(bus, name, only)
     known = known.acting_as("", name and valid_name(name, "job"))
     async with _connected(known) as bus:
-        job = await _on_broker(bus, name, known.job)
+        job = await _resolve_on_broker(bus, name, known.job)
         yield JobReader(bus, job, home.job(job), True, known)
 
 
-def look_at(settings: Settings, what: Callable[[JobReader], Awaitable[T]]) -> T:
-    """Reach the job that is meant, as `looking` does, and return what is found there."""
+def read_job(settings: Settings, what: Callable[[JobReader], Awaitable[T]]) -> T:
+    """Connect to the selected job, call the async function `what` with a `JobReader`, and return its result."""
 
-    async def whole() -> T:
-        async with looking(settings) as look:
-            return await what(look)
+    async def connect_and_call() -> T:
+        async with open_job(settings) as reader:
+            return await what(reader)
 
-    return asyncio.run(whole())
-
-
-def folder_of(settings: Settings) -> JobFolder:
-    """The folder of the job that is meant, for verbs that read what lies on this machine.
-
-    With `nats` the broker says which job is meant, unless it is named and known here and no flag says otherwise.
-    """
-
-    async def folder(look: JobReader) -> JobFolder:
-        return look.folder
-
-    if asks_broker(settings):
-        return look_at(settings, folder)
-    return folder_here(Home.at(settings.control.home), settings.job.job)
+    return asyncio.run(connect_and_call())
 
 
-def asks_broker(settings: Settings) -> bool:
-    """True if a broker has to say which job is meant, and where its checkpoints are."""
+def job_directory(settings: Settings) -> JobDirectory:
+    """Return the local directory of the selected job, asking the broker to resolve the job if necessary."""
+
+    async def get_directory(reader: JobReader) -> JobDirectory:
+        return reader.directory
+
+    if needs_broker_lookup(settings):
+        return read_job(settings, get_directory)
+    return local_job_directory(Home.at(settings.control.home), settings.job.job)
+
+
+def needs_broker_lookup(settings: Settings) -> bool:
+    """Return True if the job and its checkpoint directory must be looked up on the broker instead of locally."""
     if not settings.control.nats:
-        return _of_others(Home.at(settings.control.home), settings.job.job)
+        return _is_remote_job(Home.at(settings.control.home), settings.job.job)
     known = bool(settings.job.job) and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
     return not known or settings.sources["nats"].startswith("flag")
 
 
-def folder_here(home: Home, name: str) -> JobFolder:
-    """The folder of the job that is meant, for verbs that read only what lies on this machine."""
+def local_job_directory(home: Home, name: str) -> JobDirectory:
+    """Return the local directory of the named job, or of the most recent job if `name` is empty."""
     known = home.jobs()
     if name:
-        folder = home.job(name)
-        if not folder.path.is_dir():
+        directory = home.job(name)
+        if not directory.path.is_dir():
             error = unknown(name, [job.name for job in known])
             if home.up.store.is_dir():
-                error.hint += "; jobs of other machines are known while `reknit up` runs"
+                error.hint += "; jobs of other machines are visible only while `reknit up` is running"
             raise error
-        return folder
+        return directory
     if not known:
-        raise UsageError("no job was run here yet", hint="start one with: reknit run script.py")
+        raise UsageError("no jobs have been run on this machine", hint="start one with: reknit run script.py")
     output.note(f"job {known[0].name}")
     return known[0]
 
 
-def _of_others(home: Home, name: str) -> bool:
+def _is_remote_job(home: Home, name: str) -> bool:
     return home.up.controlled and (not home.job(name).path.is_dir() if name else not home.jobs())
 
 
-async def _on_broker(bus: Bus, name: str, among: str) -> str:
-    """The job that is meant among those in a broker's log, most recently submitted last."""
+async def _resolve_on_broker(bus: Bus, name: str, among: str) -> str:
+    """Return `name` after checking that the broker has a job of that name. An empty name selects the latest job."""
     known: dict[str, None] = {}
     for received in await bus.backlog(job=among, areas=["job"]):
         if isinstance(received.event, JobSubmitted | JobFinished):
@@ -182,17 +192,17 @@ async def _on_broker(bus: Bus, name: str, among: str) -> str:
             raise unknown(name, list(known))
         return name
     if not known:
-        raise UsageError("no job was ever submitted to this broker", hint="start one with: reknit run script.py")
-    newest = list(known)[-1]
-    output.note(f"job {newest}")
-    return newest
+        raise UsageError("no jobs have been submitted to this broker", hint="start one with: reknit run script.py")
+    latest = list(known)[-1]
+    output.note(f"job {latest}")
+    return latest
 
 
 def unknown(name: str, known: Sequence[str]) -> UsageError:
-    """The error for a job that does not exist."""
+    """Build the error for an unknown job name, with a suggestion from `known`."""
     if not known:
-        return UsageError(f"there is no job {name!r}", hint="no job was run here yet")
-    return UsageError(f"there is no job {name!r}", hint=did_you_mean(name, known, "known jobs"))
+        return UsageError(f"unknown job {name!r}", hint="no jobs have been run on this machine")
+    return UsageError(f"unknown job {name!r}", hint=did_you_mean(name, known, "known jobs"))
 
 
 @contextlib.asynccontextmanager
@@ -204,47 +214,53 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
         await bus.close()
 
 
-async def status_of(look: JobReader) -> tuple[Status, bool]:
-    """Fold a job's log and heartbeats; True if a launcher of it is there."""
-    found = Status(look.job)
-    for received in await look.log():
-        found = see(found, received.event, time.monotonic(), received.time, received.seq)
+async def status_of(reader: JobReader) -> tuple[Status, bool]:
+    """Build a job's status from its events and heartbeats. Also return whether any of its nodes is running."""
+    found = Status(reader.job)
+    for received in await reader.log():
+        found = apply_event(found, received.event, time.monotonic(), received.time, received.seq)
     if found.finished is not None:
         return found, False
-    pulses = await look.pulses(_LISTEN)
-    for pulse in pulses:
-        found = hear(found, pulse, time.monotonic())
-    live = bool(pulses) or bool(await look.alive(list(found.nodes)))
+    heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
+    for heartbeat in heartbeats:
+        found = apply_heartbeat(found, heartbeat, time.monotonic())
+    live = bool(heartbeats) or bool(await reader.alive(list(found.nodes)))
     return found, live
 
 
-def told_of(found: Status, *, live: bool) -> dict[str, Any]:
-    """A job's state as plain values; a run that nobody runs any more is `interrupted`."""
-    told = report(found, time.monotonic() if live else None)
+def status_report(found: Status, *, live: bool) -> dict[str, Any]:
+    """Return a job's status as JSON-compatible values. An unfinished run without live nodes is `interrupted`."""
+    summary = report(found, time.monotonic() if live else None)
     if not live and found.spec is not None and found.finished is None:
-        told["state"] = "interrupted"
-    return told
+        summary["state"] = "interrupted"
+    return summary
 
 
 @contextlib.asynccontextmanager
-async def acting(settings: Settings, *, must_live: bool = True) -> AsyncIterator[tuple[JobReader, Status, bool]]:
-    """Reach a job whose run is not over, to say something to its log; who has to do it hears it there.
+async def open_active_job(
+    settings: Settings, *, must_live: bool = True
+) -> AsyncIterator[tuple[JobReader, Status, bool]]:
+    """Connect to an unfinished job in order to publish a request to it.
 
-    Gives the job, its state, and whether somebody runs it, which must be by default.
+    Yields:
+        The reader, the job's status, and whether any of the job's nodes is running.
+
+    Raises:
+        UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes is running.
     """
-    async with looking(settings) as look:
-        found, live = await status_of(look)
+    async with open_job(settings) as reader:
+        found, live = await status_of(reader)
         if found.spec is None:
-            raise UsageError(f"job {look.job!r} was never submitted")
+            raise UsageError(f"job {reader.job!r} was never submitted")
         if found.finished is not None:
             raise UsageError(
-                f"job {look.job!r} is over: {found.finished.outcome}",
-                hint=f"`reknit run --job {look.job} …` runs it again",
+                f"job {reader.job!r} has already finished: {found.finished.outcome}",
+                hint=f"run it again with `reknit run --job {reader.job} …`",
             )
         if must_live and not live:
             raise UsageError(
-                f"nobody runs job {look.job!r} now: it was interrupted",
-                hint=f"go on with it by the same `reknit run --job {look.job} …`, or end it: "
-                f"reknit stop --job {look.job}",
+                f"job {reader.job!r} was interrupted and is not running",
+                hint=f"repeat its `reknit run --job {reader.job} …` command to resume it, or run `reknit stop --job "
+                f"{reader.job}`",
             )
-        yield look, found, live
+        yield reader, found, live

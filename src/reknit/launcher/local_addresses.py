@@ -1,4 +1,4 @@
-"""This machine: addresses and names as peers can use them, and how much memory is free."""
+"""Determines the addresses and the default node name of this machine."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from reknit.runtime.errors import UsageError
 
 
 def route_to(url: str) -> str:
-    """The address of this machine on the route to a broker: what peers that use the same broker can reach.
+    """Return this machine's address on the route to a broker, which other clients of that broker can reach.
 
-    A host's own name is no help: it often resolves to 127.0.1.1, or nowhere else than on the host itself. Of several
-    brokers the first one counts to which there is a route off this machine.
+    The hostname is unsuitable, because it often resolves to 127.0.1.1 or only on the host itself. If `url` lists
+    several brokers, the first one with a non-loopback route is used.
     """
     routes = [_route_to(part.strip()) for part in url.split(",")]
     return next((route for route in routes if not is_loopback(route)), routes[0])
@@ -31,15 +31,15 @@ def _route_to(url: str) -> str:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except OSError:
         return loopback()
-    for family, _, _, _, address in found:  # a name may have addresses of a kind that this machine has no route to
+    for family, _, _, _, address in found:  # This machine may have no route for some of the address families.
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(address)  # sends nothing
+            probe.connect(address)  # Connecting a UDP socket sends no packet.
             return str(probe.getsockname()[0])
     return loopback()
 
 
 def is_loopback(host: str) -> bool:
-    """True if only this machine can reach the address."""
+    """Return True if `host` is a loopback address or `localhost`."""
     return host in {"localhost", "::1"} or host.startswith("127.")
 
 
@@ -63,7 +63,7 @@ def external_address() -> str:
 
 
 def check_host(host: str) -> None:
-    """See that this machine has the address that others are to reach it at."""
+    """Raise `UsageError` unless this machine can listen on the address `host`."""
     try:
         family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind) as probe:
@@ -71,11 +71,11 @@ def check_host(host: str) -> None:
     except OSError as error:
         raise UsageError(
             f"this machine cannot listen on {host!r}: {error.strerror or error}",
-            hint="give one of its own addresses with --host (`hostname -I` lists them)",
+            hint="set --host to one of this machine's addresses (`hostname -I` lists them)",
         ) from error
 
 
 def node_name() -> str:
-    """A name for this node from the host's name."""
+    """Derive a valid node name from the hostname."""
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", socket.gethostname().partition(".")[0]).strip("-_")
     return name[: MAX_NODE - 4].rstrip("-_") or "node"

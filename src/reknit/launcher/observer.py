@@ -1,4 +1,4 @@
-"""A job as its launcher hears it, and what of that is shown while it goes on."""
+"""Tracks a job's status in the launcher, and displays its progress and notices."""
 
 from __future__ import annotations
 
@@ -13,124 +13,161 @@ from reknit.checkpoint.manifest import is_offline_checkpoint
 from reknit.events import (
     AgentJoined,
     AgentLeft,
-    AnyPulse,
+    AnyHeartbeat,
+    CheckpointCommitted,
     CheckpointFailed,
+    Event,
     JobSubmitted,
     StepsCommitted,
     WorkerLeasing,
     WorldChanged,
 )
-from reknit.leases.progress import goes_on
+from reknit.leases.progress import describe_resumed
 from reknit.runtime.errors import ReknitError
-from reknit.status.reducer import hear, see
+from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import GONE, Saving, Status
 
 from .control_plane import ControlPlane
 from .outcome import Failures
 from .output import Screen
-from .progress import MODE_LINES, Awaited, line_of, live_line, mark, missing, underway
+from .progress import (
+    MODE_LINES,
+    WaitingNotices,
+    has_throughput,
+    line_of,
+    live_line,
+    missing,
+    progress_bar,
+    progress_key,
+    underway,
+)
 
-_PLAIN = 2.0  # seconds between two progress lines where there is no terminal
-_STORE = 3.0  # Seconds for which requests to an object store are retried.
-_HEARS_ALL = 64  # workers of a job at most, up to which each launcher hears all of them
+_LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress bar.
+_STARTUP_NOTICE_DELAY = 10.0  # Seconds after which a run that is still starting gets a progress line.
+_STORE_TIMEOUT = 3.0  # Seconds for which requests to an object store are retried.
+_SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
 
 
 class Observer:
-    """What is known of a job, and when it was shown last."""
+    """Maintains a job's status from events and heartbeats, and decides what `reknit run` displays."""
 
     def __init__(self, job: str, screen: Screen, plane: ControlPlane) -> None:
         self.status = Status(job)
         self.failures = Failures()
-        self.farewell: AgentLeft | None = None  # of this node's agent
-        self.has_joined = False  # this node's agent
+        self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
+        self.has_joined = False  # Whether this node's agent has joined the job.
         self.over = asyncio.Event()
-        self.live = False  # False: what is heard was before us
-        self.spec = JobSubmitted(run="", script="")  # of the run that this node takes part in
+        self.live = False  # False while past events are replayed, which are not displayed.
+        self.spec = JobSubmitted(run="", script="")  # Submission of the run that this node belongs to.
         self.node = ""
         self._screen = screen
         self._plane = plane
         self._heartbeats_of: set[str] = set()
-        self._moved = False  # a step was committed since we are here
-        self._page = ""
+        self._moved = False  # Whether a step was committed after this launcher started.
+        self._dashboard = ""
         self._mode_shown = False
-        self._plain_at = 0.0
-        self._plain: tuple[object, ...] = ()
-        self._awaited = Awaited()
+        self._started_modes: set[str] = set()  # The modes in which this launcher has seen the workers start.
+        self._next_line_at = time.monotonic() + _STARTUP_NOTICE_DELAY
+        self._logged_progress: tuple[object, ...] = ()
+        self._logged_throughput = False
+        self._awaited = WaitingNotices()
 
-    def heard(self, received: Received) -> None:
-        """Take in an event, and say it if it is worth a line."""
+    def on_event(self, received: Received) -> None:
+        """Update the job's status with an event, and print a message if the event is relevant to the user."""
         event, before = received.event, self.status
-        self.status = see(self.status, event, time.monotonic(), received.time, received.seq)
-        self.failures.tell(event)
+        self.status = apply_event(self.status, event, time.monotonic(), received.time, received.seq)
+        self.failures.observe(event)
         if self.status.finished is not None and self.status.run == self.spec.run:
             self.over.set()
         if not self.live:
-            return  # what was before us
+            return
         self._show_mode()
         if isinstance(event, WorldChanged) and event.mode == "restart" and self.status.mode == "ring":
-            return  # It was overtaken by the selection of ring mode.
+            return  # Ring mode was selected in the meantime.
         self._moved = self._moved or isinstance(event, StepsCommitted)
         if isinstance(event, AgentJoined) and event.node == self.node:
             self.has_joined = True
-        if isinstance(event, AgentLeft) and event.node == self.node and not event.arrival:  # its own word
-            self.farewell = event
+        if isinstance(event, AgentLeft) and event.node == self.node and not event.arrival:  # The agent published it.
+            self.agent_left = event
         if isinstance(event, CheckpointFailed) and self.status.saving.failures == before.saving.failures:
-            return  # one of its other writers has said so, or nothing has failed
+            return  # Another writer already reported this failure, or it is not a real failure.
+        if self._is_routine(event, before):
+            return
         awaiting = event.awaiting if isinstance(event, WorldChanged) else ""
-        awaited = self._awaited.worth(awaiting, time.monotonic())
-        if isinstance(event, WorkerLeasing) and (told := goes_on(before.leases, self.status.leases)):
-            self._screen.note(told, "yellow")
+        awaited = self._awaited.should_print(awaiting, time.monotonic())
+        if isinstance(event, WorkerLeasing) and (message := describe_resumed(before.leases, self.status.leases)):
+            self._screen.note(message, "yellow")
         line = line_of(event, slots=self.status.slots, awaited=awaited, committed=before.committed)
         if line is not None:
             self._screen.note(*line)
+
+    def _is_routine(self, event: Event, before: Status) -> bool:
+        """Return whether an event occurs in every healthy run, and therefore is not worth printing."""
+        if isinstance(event, CheckpointCommitted):
+            return not before.saving.failures
+        if not isinstance(event, WorldChanged) or event.mode in self._started_modes:
+            return False
+        if event.status == "running":
+            self._started_modes.add(event.mode)
+        return self.spec.max_nodes == 1 and not event.removed and not event.restarts
 
     def _show_mode(self) -> None:
         if not self._mode_shown and self.status.run == self.spec.run and self.status.mode in MODE_LINES:
             self._mode_shown = True
             self._screen.note(MODE_LINES[self.status.mode])
 
-    async def feel(self, bus: Bus) -> None:
-        """Hear heartbeats: in a small job all, in a large one this node's, lest each node hear thousands a second."""
-        small = self.spec.max_nodes * self.spec.nproc_per_node <= _HEARS_ALL
+    async def subscribe_heartbeats(self, bus: Bus) -> None:
+        """Subscribe to heartbeats. In a large job, subscribe only to this node's workers, to limit the message rate."""
+        small = self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB
         own = {worker.worker for worker in self.status.workers.values() if worker.node == self.node}
         for member in ({"*"} if small else own) - self._heartbeats_of:
             self._heartbeats_of.add(member)
-            await bus.pulses(self._felt, job=self.status.job, member=member)
+            await bus.subscribe_heartbeats(self._on_heartbeat, job=self.status.job, member=member)
 
-    def _felt(self, _job: str, pulse: AnyPulse) -> None:
-        self.status = hear(self.status, pulse, time.monotonic())
+    def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
+        self.status = apply_heartbeat(self.status, heartbeat, time.monotonic())
 
     def show(self) -> None:
-        """Show where the run is."""
-        page, available = self._plane.page()
-        if page and page != self._page:
-            self._page = page
-            self._screen.note(page, "" if available else "yellow")
-        # Ranks write to the terminal themselves, so a live line would be mixed with their output.
+        """Update the progress bar, or print a progress line if one is due."""
+        dashboard, available = self._plane.dashboard_message()
+        if dashboard and dashboard != self._dashboard:
+            self._dashboard = dashboard
+            self._screen.note(dashboard, "" if available else "yellow")
+        # In restart mode, ranks write directly to the terminal, and may draw their own bars or run a debugger.
         if self.status.finished is not None or self.status.mode != "ring":
             self._screen.status("")
             return
+        screen, started = self._screen, self._moved or underway(self.status)
+        if screen.live:
+            screen.status(progress_bar(self.status, screen.width, started=started, unicode=screen.unicode))
+        else:
+            screen.status("")
+            self._log_progress(started=started)
+
+    def _log_progress(self, *, started: bool) -> None:
+        """Print a progress line as soon as training has started, and then at intervals."""
         now = time.monotonic()
-        if not self._screen.live and now - self._plain_at < _PLAIN:
+        just_started = not self._logged_throughput and has_throughput(self.status)
+        if now < self._next_line_at and not just_started:
             return
-        moves = self._moved or underway(self.status)
-        text = live_line(self.status, moves=moves)
-        self._screen.status(text)
-        if self._screen.live:
-            return
-        awaiting = missing(self.status)
-        seen = mark(self.status, moves=moves)
-        if self._awaited.worth(awaiting, now) if awaiting else seen != self._plain:
-            self._plain, self._plain_at = seen, now
-            self._screen.note(text)
+        awaiting, progress = missing(self.status), progress_key(self.status, started=started)
+        if self._awaited.should_print(awaiting, now) if awaiting else progress != self._logged_progress:
+            self._logged_progress, self._next_line_at = progress, now + _LOG_INTERVAL
+            self._logged_throughput = self._logged_throughput or just_started
+            self._screen.note(live_line(self.status, started=started))
 
     async def find_offline_checkpoint(self) -> None:
-        """Update the status if the latest checkpoint was committed during a broker outage, which no event reports."""
+        """Update the job's status with a checkpoint that was saved while the broker was down, if it is the latest.
+
+        Such checkpoints do not appear in the event log, so the checkpoint directory is listed.
+        """
         spec = self.spec
         if self.status.mode != "ring":
             return
         try:
-            listed = await asyncio.to_thread(list_checkpoints, spec.checkpoint_dir, self.status.job, patience=_STORE)
+            listed = await asyncio.to_thread(
+                list_checkpoints, spec.checkpoint_dir, self.status.job, timeout=_STORE_TIMEOUT
+            )
         except ReknitError as error:
             self._screen.note(f"failed to list the checkpoints, so the summary may be out of date: {error}", "yellow")
             return
@@ -140,7 +177,7 @@ class Observer:
                 committed = max(self.status.committed, latest.step)
                 self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
 
-    def leave_too(self, nodes: set[str]) -> bool:
-        """True if no worker of these nodes stays."""
+    def all_leaving(self, nodes: set[str]) -> bool:
+        """Return whether the given nodes have workers, and all of those workers are leaving or have left the job."""
         workers = [worker for worker in self.status.workers.values() if worker.node in nodes]
         return bool(workers) and all(worker.state in ("leaving", "finished", *GONE) for worker in workers)

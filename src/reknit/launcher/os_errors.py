@@ -1,4 +1,4 @@
-"""What the system refuses, in words: no space, no more files or processes, no right to write. Pure."""
+"""Converts operating system errors, such as a full disk or a resource limit, into errors with a hint."""
 
 from __future__ import annotations
 
@@ -6,29 +6,29 @@ import errno
 
 from reknit.runtime.errors import UsageError
 
-_TODO = {
-    errno.ENOSPC: "make room on that disk, or set REKNIT_HOME and TMPDIR to another one",
-    errno.EDQUOT: "make room within the quota, or set REKNIT_HOME and TMPDIR to another disk",
-    errno.EROFS: "set REKNIT_HOME to a folder that you may write to",
-    errno.EACCES: "set REKNIT_HOME to a folder that you may write to",
-    errno.EPERM: "set REKNIT_HOME to a folder that you may write to",
-    errno.ENOLCK: "set REKNIT_HOME to a folder on a local disk: files must be locked there",
-    errno.ENOTSUP: "set REKNIT_HOME to a folder on a local disk: files must be locked there",
-    errno.EMFILE: "allow more open files: ulimit -n 4096",
-    errno.ENFILE: "the machine has too many open files: fs.file-max",
-    errno.EAGAIN: "allow more processes and threads: ulimit -u, or the pids limit of the container",
-    errno.ENOMEM: "there is no memory left: end something, or raise the limit of the container",
+_HINTS = {
+    errno.ENOSPC: "free space on that disk, or set REKNIT_HOME and TMPDIR to a different disk",
+    errno.EDQUOT: "free space within the quota, or set REKNIT_HOME and TMPDIR to a different disk",
+    errno.EROFS: "set REKNIT_HOME to a writable directory",
+    errno.EACCES: "set REKNIT_HOME to a writable directory",
+    errno.EPERM: "set REKNIT_HOME to a writable directory",
+    errno.ENOLCK: "set REKNIT_HOME to a directory on a local disk that supports file locks",
+    errno.ENOTSUP: "set REKNIT_HOME to a directory on a local disk that supports file locks",
+    errno.EMFILE: "raise the limit on open files, for example with `ulimit -n 4096`",
+    errno.ENFILE: "raise the system-wide limit on open files (the sysctl fs.file-max)",
+    errno.EAGAIN: "raise the limit on processes and threads with `ulimit -u`, or the container's pids limit",
+    errno.ENOMEM: "free some memory, or raise the container's memory limit",
 }
 
 
-def refused(error: OSError | RuntimeError) -> UsageError | None:
-    """Return an error that says what the system refuses and what to do; None if it is no limit of the system."""
+def explain_os_error(error: OSError | RuntimeError) -> UsageError | None:
+    """Return a `UsageError` with a hint if `error` is a resource limit or permission problem, or else None."""
     if isinstance(error, RuntimeError):
         if "start new thread" not in str(error):
             return None
-        error = OSError(errno.EAGAIN, "no thread can be started")
-    todo = _TODO.get(error.errno or 0)
-    if todo is None:
+        error = OSError(errno.EAGAIN, "cannot start a new thread")
+    hint = _HINTS.get(error.errno or 0)
+    if hint is None:
         return None
     about = f"{error.filename}: " if error.filename else ""
-    return UsageError(f"the system refuses it: {about}{error.strerror}", hint=todo)
+    return UsageError(f"operating system error: {about}{error.strerror}", hint=hint)

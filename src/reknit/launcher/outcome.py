@@ -1,6 +1,6 @@
-"""How a run ended: the root cause of a failure, the outcome, the ledger check, and the summary that is printed.
+"""Determines a run's outcome and the root cause of a failure, and formats the final summary.
 
-A ring error is never the root cause. A worker reports one when it loses a neighbor, whose exit is the cause.
+A broken all-reduce connection is never reported as the root cause, because it only results from a neighbor's exit.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ from reknit.events import (
     WorkerFinished,
     WorkerRefused,
 )
-from reknit.leases.progress import in_words, progress_of
+from reknit.leases.progress import progress_of, summary_lines
 from reknit.ledger.report import Proof
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import counted, some
 from reknit.status.status import Saving, Status
 
-from .output import Colour
+from .output import Color
 
-_MOST_FOLLOW_UPS = 5
+_MAX_FOLLOW_UPS = 5
 _NEVER_JOINED = (
-    "each worker ran the whole script by itself, and no step is in a ledger; "
-    "a loop over ring.steps(…) inside of reknit.join() is what workers share"
+    "each worker ran the whole script independently; to train together, the script must loop over ring.steps(…) "
+    "inside reknit.join()"
 )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failure:
-    """One thing that went wrong in a worker."""
+    """One failure of a worker."""
 
     worker: str
     incarnation: int
     node: str
-    what: str  # one line: the exception, or how the process ended
-    traceback: str = ""  # the script's traceback or the last lines of stderr; may be empty
-    log: str = ""  # path of the worker's log on its node; empty if not known
-    step: int = -1  # step in which it happened, -1: not known
+    what: str  # One line that describes the exception or the exit status.
+    traceback: str = ""  # The script's traceback or the last lines of stderr; may be empty.
+    log: str = ""  # Path of the worker's log file on its node; empty if unknown.
+    step: int = -1  # Step in which the worker failed; -1 if unknown.
 
 
 class Failures:
-    """The failures of a job's newest run."""
+    """Collects the worker failures of a job's latest run from its events."""
 
     def __init__(self) -> None:
         self.all: list[Failure] = []
@@ -60,8 +60,8 @@ class Failures:
         self._run = ""
         self._trained: set[tuple[str, int]] = set()
 
-    def tell(self, event: Event) -> None:
-        """Take in the next event."""
+    def observe(self, event: Event) -> None:
+        """Update the list of worker failures with the job's next event."""
         match event:
             case JobSubmitted():
                 if lifecycle.begins(event, self._run, over=self.finished is not None):
@@ -79,14 +79,14 @@ class Failures:
             case WorkerExited():
                 self._exited(event)
             case WorkerRefused() if event.final:
-                self.all.append(Failure(event.worker, event.incarnation, "", f"refused: {event.reason}"))
+                self.all.append(Failure(event.worker, event.incarnation, "", f"rejected: {event.reason}"))
             case _:
                 pass
 
     def _exited(self, event: WorkerExited) -> None:
         for i, failure in enumerate(self.all):
             if (failure.worker, failure.incarnation) == (event.worker, event.incarnation):
-                # the exit that follows from an exception tells where the log is; it is no second failure
+                # An exit after an exception is the same failure. It only adds the location of the log file.
                 step = failure.step if failure.step >= 0 else event.last_step
                 self.all[i] = dataclasses.replace(failure, node=event.node, log=event.log, step=step)
                 return
@@ -101,9 +101,10 @@ class Failures:
 
     @property
     def root(self) -> Failure | None:
-        """Where it began: what the end of the run names, else the first in time.
+        """The worker failure that is reported as the run's root cause, or None if there is none.
 
-        Of a completed run that is what the script did after its last step: the run has got over all before.
+        This is the failure that the `job.finished` event names, or else the earliest one. In a completed run, only a
+        failure after the last training step counts.
         """
         if self.finished is not None and self.finished.outcome == "completed":
             return next((f for f in self.all if (f.worker, f.incarnation) in self._trained), None)
@@ -112,45 +113,50 @@ class Failures:
 
     @property
     def follow_ups(self) -> list[Failure]:
-        """All others, in time."""
+        """All worker failures of the run except the root cause, in chronological order."""
         return [failure for failure in self.all if failure is not self.root]
 
 
-def last_words(
+def finish_event(
     status: Status,
     failures: Failures,
     *,
     run: str,
     node: str,
     code: int,
-    asked: str = "",  # what asked this launcher to stop: the name of a signal, or a notice; empty: nothing
-    fatal: str = "",  # what could not be kept running, empty: nothing
-    farewell: AgentLeft | None = None,  # the agent's own last word
+    stop_reason: str = "",  # The signal name or preemption notice that stopped this launcher, if any.
+    fatal: str = "",  # Description of a fatal error in the launcher, if any.
+    agent_left: AgentLeft | None = None,  # The event with which the agent left.
 ) -> JobFinished:
-    """Return how the job ended, as far as a node can know whose agent ended with `code`."""
+    """Build the `job.finished` event from this node's view of the run, given the agent's exit code `code`."""
     root = failures.root
-    words = {"run": run, "step": status.committed}
-    if asked:
-        return JobFinished(outcome="stopped", reason=asked, **words)  # type: ignore[arg-type]
+    fields = {"run": run, "step": status.committed}
+    if stop_reason:
+        return JobFinished(outcome="stopped", reason=stop_reason, **fields)  # type: ignore[arg-type]
     if code == 0 and not fatal and status.mode != "ring":  # Only the membership service knows if all ranks finished.
-        why = f": {farewell.reason}" if farewell is not None else ""
-        return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{why}")
+        detail = f": {agent_left.reason}" if agent_left is not None else ""
+        return JobFinished(run=run, outcome="stopped", reason=f"the last node has left{detail}")
     if code == 0 and not fatal:
         ends = [worker.exit for worker in status.workers.values() if worker.node == node]
         clean = bool(ends) and all(end is not None and end.code == 0 for end in ends)
         joined = status.terms is not None
         if clean and (not joined or 0 < status.steps <= status.committed):
-            said = "all scripts ended" + ("" if joined or status.leases.here else "; no step was trained in the ring")
-            return JobFinished(outcome="completed", reason=said, **words)  # type: ignore[arg-type]
-        why = f": {farewell.reason}" if farewell is not None else ""
-        return JobFinished(outcome="stopped", reason=f"its last node has left{why}", **words)  # type: ignore[arg-type]
-    reason = fatal or (f"{root.worker}: {root.what}" if root else f"the agent ended with exit code {code}")
-    return JobFinished(outcome="failed", reason=reason, root_worker=root.worker if root else "", **words)  # type: ignore[arg-type]
+            message = "all scripts exited" + (
+                "" if joined or status.leases.current_leases else "; no step was trained in the ring"
+            )
+            return JobFinished(outcome="completed", reason=message, **fields)  # type: ignore[arg-type]
+        detail = f": {agent_left.reason}" if agent_left is not None else ""
+        return JobFinished(outcome="stopped", reason=f"the last node has left{detail}", **fields)  # type: ignore[arg-type]
+    reason = fatal or (f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}")
+    return JobFinished(outcome="failed", reason=reason, root_worker=root.worker if root else "", **fields)  # type: ignore[arg-type]
 
 
-async def proof_of_ledger(bus: Bus, job: str, say: Callable[[str, bool], None]) -> Proof | None:
-    """Return the verdict; None if the log cannot be read, or takes long: then `say` tells how to get it."""
-    from reknit.ledger import exactly_once  # numpy: not what a run waits for at its start
+async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None]) -> Proof | None:
+    """Verify from the event log that the run used each sample exactly once per epoch, and return the result.
+
+    Returns None if the event log is unreadable or the check takes more than 30 seconds.
+    """
+    from reknit.ledger import exactly_once  # Imported here because NumPy would slow down startup.
 
     try:
         async with asyncio.timeout(30.0):
@@ -158,7 +164,11 @@ async def proof_of_ledger(bus: Bus, job: str, say: Callable[[str, bool], None]) 
             ledger = await exactly_once.read(log)
             return await asyncio.to_thread(exactly_once.prove, ledger.line())
     except TimeoutError:
-        say(f"the log is long: reknit ledger verify --job {job} proves its ledger", False)
+        notify(
+            "skipped verifying the sample ledger because the event log is long; run `reknit ledger verify --job "
+            f"{job}`",
+            False,
+        )
     except ReknitError:
         pass
     return None
@@ -166,54 +176,57 @@ async def proof_of_ledger(bus: Bus, job: str, say: Callable[[str, bool], None]) 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Ending:
-    """What is known at the end."""
+    """The information from which the final summary of a run is built."""
 
-    outcome: str  # completed, failed, stopped, drained (this node only), or lost (nothing is known)
+    outcome: str  # One of completed, failed, stopped, drained (only this node left) or lost (unknown).
     reason: str
-    seconds: float  # that this launcher ran; 0: it had nothing to run
+    seconds: float  # Run time of this launcher; 0 if it had nothing to run.
     status: Status
     failures: Failures
-    proof: Proof | None = None  # the ledger's verdict, None if it could not be read
-    code: int = 0  # exit code of this node's agent; 1 after a completed run: the script failed after its last step
+    proof: Proof | None = None  # Result of the ledger verification; None if it was not done.
+    # Exit code of this node's agent. After a completed run, 1 means that the script failed after its last step.
+    code: int = 0
 
 
-def lines(ending: Ending) -> list[tuple[str, Colour]]:
-    """The lines of the summary, the root cause of a failure first."""
+def final_summary(ending: Ending) -> list[tuple[str, Color]]:
+    """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs. A root cause is listed first."""
     if ending.status.mode != "ring":
         return _restart_mode(ending)
-    shown: list[tuple[str, Colour]] = []
+    shown: list[tuple[str, Color]] = []
     after = ending.outcome == "completed" and ending.code == 1
     if ending.outcome == "failed" or after:
         shown += _failure(ending)
     status = ending.status
-    colour: Colour = {"completed": "green", "failed": "red"}.get(ending.outcome, "yellow")  # type: ignore[assignment]
-    said = f"{ending.outcome}: {status.job}"
+    color: Color = {"completed": "green", "failed": "red"}.get(ending.outcome, "yellow")  # type: ignore[assignment]
+    facts = _facts(ending)
+    job = status.job + (f" ({', '.join(facts)})" if facts else "")
+    message = f"{ending.outcome}: {job}"
     if ending.reason and ending.outcome != "completed":
-        said += f": {ending.reason}"
+        message += f": {ending.reason}"
     if after:
-        said, colour = f"training completed, but the script failed after it: {status.job}", "red"
-    leases = in_words(progress_of(status.leases))
+        message, color = f"training completed, but the script failed afterwards: {job}", "red"
+    leases = summary_lines(progress_of(status.leases))
     alone = ending.outcome == "completed" and status.terms is None and not leases
     if alone:
-        said, colour = f"{said}: the script ended, but no step was trained in the ring", "yellow"
-    shown.append((said, colour))
+        message, color = f"{message}: the script exited, but no step was trained in the ring", "yellow"
+    shown.append((message, color))
     if alone:
         shown.append((f"  {_NEVER_JOINED}", "yellow"))
     shown += [(f"  {line}", "") for line in leases]
-    facts = _facts(ending)
-    if facts:
-        shown.append(("  " + ", ".join(facts), ""))
-    if told := unsaved(status, ending.outcome):
-        shown.append((f"  {told}", "yellow"))
+    if warning := unsaved(status, ending.outcome):
+        shown.append((f"  {warning}", "yellow"))
+    proof, checks = ending.proof, []
+    if proof is not None and proof.steps:
+        checks.append(f"ledger: {proof.text().splitlines()[0]}")
     if status.finished is not None and status.finished.state_hash:
-        shown.append((f"  state {status.finished.state_hash}", ""))
-    if ending.proof is not None and ending.proof.steps:
-        shown.append((f"  ledger: {ending.proof.text().splitlines()[0]}", "" if ending.proof.ok else "red"))
+        checks.append(f"state hash {status.finished.state_hash}")
+    if checks:
+        shown.append((f"  {'; '.join(checks)}", "red" if proof is not None and proof.steps and not proof.ok else ""))
     return shown
 
 
-def _restart_mode(ending: Ending) -> list[tuple[str, Colour]]:
-    """Return the summary of a run in restart mode. The traceback of each failure was shown when it occurred."""
+def _restart_mode(ending: Ending) -> list[tuple[str, Color]]:
+    """Return the summary lines for a run in restart mode. Tracebacks are omitted, because they were printed earlier."""
     status = ending.status
     restarts = status.world.restarts if status.world is not None else 0
     facts = [f"{ending.seconds:.1f} s"] if ending.seconds else []
@@ -221,32 +234,31 @@ def _restart_mode(ending: Ending) -> list[tuple[str, Colour]]:
     text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
     if ending.outcome == "completed":
         return [(text, "green")]
-    shown: list[tuple[str, Colour]] = [(f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
+    shown: list[tuple[str, Color]] = [(f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
     if status.saving.step >= 0:
-        shown.append((f"  {_newest_checkpoint(ending)}", ""))
+        shown.append((f"  {_latest_checkpoint(ending)}", ""))
     if status.saving.failures:
         shown.append((f"  {_failed(status.saving)}", "yellow"))
     return shown
 
 
-def what_next(status: Status, outcome: str) -> list[tuple[str, Colour]]:
-    """Say how to get at what the run has left."""
-    shown: list[tuple[str, Colour]] = []
+def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
+    """Return a line that suggests commands to run after training, such as exporting the weights."""
+    commands = []
     if status.terms is not None:
-        shown.append((f"  its page, with all that happened: reknit page --job {status.job}", ""))
+        commands.append(f"`reknit dashboard --job {status.job}`")
     if status.saving.step >= 0 and outcome in {"completed", "stopped"}:
-        export = f"reknit checkpoints export --job {status.job} --to model.safetensors"
-        shown.append((f"  its model, for others to read: {export}", ""))
-    return shown
+        commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
+    return [(f"  next: {' or '.join(commands)}", "")] if commands else []
 
 
 def in_short(status: Status, outcome: str) -> str:
-    """How a run ended for this node, for a list of jobs: `interrupted at step 40 of 300`."""
+    """Summarize this node's outcome for the list of jobs, for example `interrupted at step 40 of 300`."""
     word = {"drained": "left", "stopped": "stopped" if status.finished is not None else "interrupted"}
-    said = word.get(outcome, outcome)
+    message = word.get(outcome, outcome)
     if outcome == "completed" or not status.committed:
-        return said
-    return f"{said} at step {status.committed}" + (f" of {status.steps}" if status.steps else "")
+        return message
+    return f"{message} at step {status.committed}" + (f" of {status.steps}" if status.steps else "")
 
 
 def _facts(ending: Ending) -> list[str]:
@@ -259,26 +271,26 @@ def _facts(ending: Ending) -> list[str]:
         facts.append(f"{ending.seconds:.1f} s")
     changes = sum(1 for world in status.worlds if world.removed or world.added) - 1
     if changes > 0:
-        facts.append(counted(changes, "world change"))
+        facts.append(counted(changes, "membership change"))
     if status.world is not None and status.world.restarts:
         facts.append(counted(status.world.restarts, "restart"))
     if status.saving.step >= 0:
-        facts.append(_newest_checkpoint(ending))
+        facts.append(_latest_checkpoint(ending))
     return facts
 
 
-def _newest_checkpoint(ending: Ending) -> str:
-    """Name the newest checkpoint and, if the run was stopped, say how to resume."""
+def _latest_checkpoint(ending: Ending) -> str:
+    """Describe the latest checkpoint and, if the run was stopped, how to resume from it."""
     status = ending.status
-    hint = f": the same command with --job {status.job} resumes from it" if ending.outcome == "stopped" else ""
-    return f"newest checkpoint at step {status.saving.step}{hint}"
+    hint = f"; to resume, repeat the command with --job {status.job}" if ending.outcome == "stopped" else ""
+    return f"latest checkpoint at step {status.saving.step}{hint}"
 
 
-def _failure(ending: Ending) -> list[tuple[str, Colour]]:
+def _failure(ending: Ending) -> list[tuple[str, Color]]:
     root = ending.failures.root
     if root is None:
         return []
-    shown: list[tuple[str, Colour]] = [(f"root cause: {_where(root)}: {root.what}", "red")]
+    shown: list[tuple[str, Color]] = [(f"root cause: {_where(root)}: {root.what}", "red")]
     shown += [(f"  {text}", "") for text in root.traceback.rstrip().splitlines()]
     if root.log:
         shown.append((f"  log: {root.log}", ""))
@@ -286,13 +298,13 @@ def _failure(ending: Ending) -> list[tuple[str, Colour]]:
     same = [failure for failure in follow_ups if failure.what == root.what]
     if same:
         by_worker = Counter(failure.worker for failure in (root, *same)).most_common()
-        told = some([f"{worker} ({times})" for worker, times in by_worker], _MOST_FOLLOW_UPS)
-        shown.append((f"  {len(same) + 1} times in all: {told}", ""))
+        workers = some([f"{worker} ({times})" for worker, times in by_worker], _MAX_FOLLOW_UPS)
+        shown.append((f"  occurred {len(same) + 1} times: {workers}", ""))
     rest = Counter(f"{_where(f)}: {f.what}" for f in follow_ups if f.what != root.what)
-    for said, times in list(rest.items())[:_MOST_FOLLOW_UPS]:
-        shown.append((f"  then: {said}" + (f" ({times} times)" if times > 1 else ""), "dim"))
-    if len(rest) > _MOST_FOLLOW_UPS:
-        shown.append((f"  and {len(rest) - _MOST_FOLLOW_UPS} more, see reknit events --job {ending.status.job}", "dim"))
+    for message, times in list(rest.items())[:_MAX_FOLLOW_UPS]:
+        shown.append((f"  then: {message}" + (f" ({times} times)" if times > 1 else ""), "dim"))
+    if len(rest) > _MAX_FOLLOW_UPS:
+        shown.append((f"  and {len(rest) - _MAX_FOLLOW_UPS} more, see reknit events --job {ending.status.job}", "dim"))
     return shown
 
 
@@ -303,7 +315,7 @@ def _where(failure: Failure) -> str:
 
 
 def unsaved(status: Status, outcome: str) -> str:
-    """Return what is wrong with the run's checkpoints, in words; empty if nothing is."""
+    """Return a warning about the run's failed or missing checkpoints, or an empty string."""
     saving = status.saving
     steps = max(status.committed, status.finished.step if status.finished else 0)
     if saving.failures:
@@ -311,18 +323,18 @@ def unsaved(status: Status, outcome: str) -> str:
     if saving.step >= 0 or outcome == "drained" or steps <= max(saving.restored, 0):
         return ""
     if saving.in_flight:
-        return "no checkpoint was written: the first one was not complete when the run ended"
-    return _none(saving, steps) if outcome == "stopped" else ""
+        return "no checkpoint was written: the first checkpoint was still incomplete when the run stopped"
+    return _no_checkpoint_warning(saving, steps) if outcome == "stopped" else ""
 
 
 def _failed(saving: Saving) -> str:
     if saving.step < 0:
-        return f"no checkpoint was written: {saving.failures} failed, the last: {saving.failed}"
-    later = "a later one" if saving.failures == 1 else f"{saving.failures} later ones"
-    return f"the newest checkpoint is of step {saving.step}, {later} failed: {saving.failed}"
+        return f"no checkpoint was written: {saving.failures} failed; last error: {saving.failed}"
+    later = "a later checkpoint" if saving.failures == 1 else f"{saving.failures} later checkpoints"
+    return f"the latest checkpoint is at step {saving.step}; {later} failed: {saving.failed}"
 
 
-def _none(saving: Saving, steps: int) -> str:
+def _no_checkpoint_warning(saving: Saving, steps: int) -> str:
     if saving.restored >= 0:
-        return f"no checkpoint was written: --resume latest goes on from step {saving.restored} again"
-    return f"no checkpoint was written: nothing can go on from the {steps} steps of this run"
+        return f"no checkpoint was written: --resume latest will resume from step {saving.restored} again"
+    return f"no checkpoint was written: the {steps} steps of this run cannot be resumed"

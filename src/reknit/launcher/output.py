@@ -1,7 +1,7 @@
-"""All that the command line writes: data to stdout, everything else to stderr; `Screen` for a run's live display.
+"""All terminal output of the CLI. Data goes to stdout, and everything else goes to stderr.
 
-Colours only where a person looks: never when the stream is no terminal or NO_COLOR is set. A stream that is gone (a
-pipe whose reader ended, a terminal that was closed) is dropped silently: the work behind it goes on.
+`Screen` displays a running job. Colors are used only on a terminal, and never if NO_COLOR is set. Output to a closed
+pipe or terminal is discarded, so that the command keeps running.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import json
 import math
 import os
 import re
+import stat
 import sys
 import threading
 from collections.abc import Iterable, Sequence
@@ -23,45 +24,45 @@ from rich.cells import cell_len, set_cell_size
 
 from reknit.runtime.errors import ReknitError
 
-Colour = Literal["", "red", "green", "yellow", "cyan", "dim", "bold"]
+Color = Literal["", "red", "green", "yellow", "cyan", "dim", "bold"]
 _CODES = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
-_MOST_WAITING = 100_000
+_MAX_QUEUED_LINES = 100_000
 _SURROGATE = re.compile("[\ud800-\udfff]")
-_WORDS: dict[Colour, tuple[str, ...]] = {
+_WORDS: dict[Color, tuple[str, ...]] = {
     "green": ("ok", "completed", "running", "cleared"),
     "yellow": ("warn", "warning", "degraded", "paused", "stopped", "interrupted", "raised"),
     "cyan": ("starting",),
     "red": ("fail", "failed", "critical"),
 }
-_COLOUR_OF = {word: colour for colour, words in _WORDS.items() for word in words}
+_COLOR_OF = {word: color for color, words in _WORDS.items() for word in words}
 
 
-def colour_of(word: str) -> Colour:
-    """The colour of a word that names a state; none for others."""
-    return _COLOUR_OF.get(word, "")
+def color_of(word: str) -> Color:
+    """Return the color for a state name such as `running`, or an empty string for any other word."""
+    return _COLOR_OF.get(word, "")
 
 
 def at_terminal(stream: TextIO) -> bool:
-    """True if a person reads this stream at a terminal on which a line can be written anew."""
+    """Return True if the stream is a terminal that can redraw a line."""
     try:
         return stream.isatty() and os.environ.get("TERM") != "dumb"
-    except ValueError:  # closed
+    except ValueError:  # The stream is closed.
         return False
 
 
-def paint(text: str, colour: Colour, stream: TextIO) -> str:
-    """Give the text a colour if the stream shows colours."""
-    shown = colour and at_terminal(stream) and not os.environ.get("NO_COLOR")
-    return f"\x1b[{_CODES[colour]}m{text}\x1b[0m" if shown else text
+def paint(text: str, color: Color, stream: TextIO) -> str:
+    """Wrap the text in ANSI color codes if colors are enabled for the stream."""
+    shown = color and at_terminal(stream) and not os.environ.get("NO_COLOR")
+    return f"\x1b[{_CODES[color]}m{text}\x1b[0m" if shown else text
 
 
 def data(text: str) -> None:
-    """Write one line (or several) of data to stdout."""
+    """Write data to stdout, followed by a newline."""
     _write(sys.stdout, text + "\n")
 
 
 def note(text: str) -> None:
-    """Write a remark to stderr."""
+    """Write an informational message to stderr."""
     _write(sys.stderr, f"reknit: {text}\n")
 
 
@@ -71,35 +72,35 @@ def warn(text: str) -> None:
 
 
 def fail(error: ReknitError) -> None:
-    """Write an error and the next thing to do to stderr."""
+    """Write an error and its hint to stderr."""
     _write(sys.stderr, f"{paint('error:', 'red', sys.stderr)} {error}\n")
     if error.hint:
         _write(sys.stderr, f"  {error.hint}\n")
 
 
 def document(value: Any) -> None:
-    """Write one JSON document to stdout; structs are told by their fields."""
+    """Write a value to stdout as an indented JSON document. Structs become objects."""
     data(_json(value, indent=2))
 
 
 def line(value: Any) -> None:
-    """Write one JSON value as one line to stdout, at once."""
+    """Write a value to stdout as a single line of JSON, and flush it."""
     data(_json(value))
 
 
 def _json(value: Any, indent: int | None = None) -> str:
     text = json.dumps(plain(value), indent=indent, ensure_ascii=False, allow_nan=False)
-    # a byte of a name that is no UTF-8: written so, the document is valid, and a reader has the name
+    # Lone surrogates stand for non-UTF-8 bytes in names. Escaping them keeps the JSON valid and the name recoverable.
     return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def plain(value: Any) -> Any:
-    """Turn structs into plain values that JSON can hold (NaN and infinities become text)."""
+    """Convert a value to JSON-compatible built-in types. NaN and infinities become strings."""
     return _finite(msgspec.to_builtins(value, str_keys=True, enc_hook=_scalar))
 
 
 def _scalar(value: Any) -> Any:
-    """A number of numpy's, or a path, as a plain value."""
+    """Convert a NumPy scalar to a Python number, and any other object to a string."""
     return value.item() if hasattr(value, "item") else str(value)
 
 
@@ -114,13 +115,16 @@ def _finite(value: Any) -> Any:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Write aligned columns to stdout; words that name a state get its colour; nothing is cut off."""
+    """Print a table to stdout with aligned columns.
+
+    Values are never truncated, and states such as `failed` are colored.
+    """
     texts = [[str(cell) for cell in row] for row in rows]
     heads = [c.upper() for c in columns]
     widths = [max(cell_len(row[i]) for row in [heads, *texts]) for i in range(len(columns))]
     data(paint(_aligned(heads, heads, widths), "dim", sys.stdout))
     for row in texts:
-        shown = [paint(cell, colour_of(cell), sys.stdout) for cell in row]
+        shown = [paint(cell, color_of(cell), sys.stdout) for cell in row]
         data(_aligned(row, shown, widths))
 
 
@@ -134,11 +138,11 @@ def _write(stream: TextIO, text: str) -> None:
         stream.write(text)
         stream.flush()
     except (OSError, ValueError):
-        _silence(stream)
+        _redirect_to_null(stream)
 
 
-def _silence(stream: TextIO) -> None:
-    """Let a stream that is gone end in /dev/null, so that later writes and the flush at exit do no harm."""
+def _redirect_to_null(stream: TextIO) -> None:
+    """Redirect a broken stream to /dev/null, so that later writes and the flush at exit do not fail."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, stream.fileno())
@@ -146,70 +150,92 @@ def _silence(stream: TextIO) -> None:
 
 
 class Screen:
-    """Shows a run: lines as they come, and on a terminal one live line at the bottom.
+    """Displays the output of a run. On a terminal, lines scroll above a status line that holds the progress bar.
 
-    A thread of its own writes, so that a terminal that does not read (Ctrl-S, a pager) never holds up the run; what
-    waits beyond 100,000 lines is dropped and counted.
+    A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the run. If more than
+    100,000 lines are queued, the oldest are dropped and counted.
     """
 
     def __init__(self) -> None:
-        self.live = at_terminal(sys.stderr)
+        # With `reknit run | tee`, another process writes to the terminal, and would corrupt the status line.
+        self._on_terminal = at_terminal(sys.stderr) and not _is_pipe(sys.stdout)
         self._waiting: collections.deque[tuple[TextIO, str]] = collections.deque()
         self._status = ""
         self._shown = ""
         self._dropped = 0
-        self._more = threading.Condition()
+        self._changed = threading.Condition()
         self._closing = False
         self._thread = threading.Thread(target=self._work, name="screen", daemon=True)
         self._thread.start()
 
+    @property
+    def live(self) -> bool:
+        """Whether the progress bar can be drawn, which requires running in the foreground of a terminal."""
+        return self._on_terminal and _in_foreground()
+
+    @property
+    def width(self) -> int:
+        """The number of terminal columns available to the progress bar.
+
+        The last column is left empty to avoid wrapping.
+        """
+        return max(1, _width() - 1)
+
+    @property
+    def unicode(self) -> bool:
+        """Whether the terminal's encoding has line-drawing characters."""
+        return (sys.stderr.encoding or "").lower().startswith("utf")
+
     def out(self, text: str) -> None:
-        """Show a line of the workers' stdout."""
+        """Queue a line of worker output to be printed to stdout."""
         self._put(sys.stdout, text)
 
     def err(self, text: str) -> None:
-        """Show a line of the workers' stderr."""
+        """Queue a line of worker output to be printed to stderr."""
         self._put(sys.stderr, text)
 
-    def note(self, text: str, colour: Colour = "") -> None:
-        """Show a remark of our own."""
-        self._put(sys.stderr, paint(f"reknit: {text}", colour, sys.stderr))
+    def note(self, text: str, color: Color = "") -> None:
+        """Queue a message to be printed to stderr with the prefix `reknit:`."""
+        self._put(sys.stderr, paint(f"reknit: {text}", color, sys.stderr))
 
     def status(self, text: str) -> None:
-        """Replace the live line; without a terminal nothing happens."""
-        with self._more:
-            if self.live and text != self._status:
+        """Set the text of the progress line at the bottom of the terminal. Has no effect if there is no terminal."""
+        with self._changed:
+            text = text if self.live else ""
+            if text != self._status:
                 self._status = text
-                self._more.notify()
+                self._changed.notify()
 
     def close(self, within: float = 2.0) -> None:
-        """Take the live line away, write what waits and end the thread."""
-        with self._more:
+        """Erase the progress bar and print the queued lines, waiting for up to `within` seconds."""
+        with self._changed:
             self._closing = True
             self._status = ""
-            self._more.notify()
+            self._changed.notify()
         self._thread.join(within)
 
     def _put(self, stream: TextIO, text: str) -> None:
-        with self._more:
-            if len(self._waiting) >= _MOST_WAITING:
+        with self._changed:
+            if len(self._waiting) >= _MAX_QUEUED_LINES:
                 self._waiting.popleft()
                 self._dropped += 1
             self._waiting.append((stream, text))
-            self._more.notify()
+            self._changed.notify()
 
     def _work(self) -> None:
         while True:
-            with self._more:
+            with self._changed:
                 while not (self._waiting or self._status != self._shown or self._closing):
-                    self._more.wait()
+                    self._changed.wait()
                 batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), 1000))]
                 status, dropped, self._dropped = self._status, self._dropped, 0
-                over = self._closing and not self._waiting
+                finished = self._closing and not self._waiting
             if dropped:
-                batch.append((sys.stderr, f"reknit: {dropped} lines were not shown: nobody reads them; see the logs"))
+                batch.append(
+                    (sys.stderr, f"reknit: dropped {dropped} lines because the output was blocked; see the log files")
+                )
             self._show(batch, status)
-            if over:
+            if finished:
                 return
 
     def _show(self, batch: list[tuple[TextIO, str]], status: str) -> None:
@@ -219,10 +245,23 @@ class Screen:
         for stream, lines in itertools.groupby(batch, key=lambda entry: entry[0]):
             _write(stream, "".join(text + "\n" for _, text in lines))
         if status and status != self._shown:
-            width = _width()
-            cut = status if cell_len(status) < width else set_cell_size(status, max(1, width - 1))
-            _write(sys.stderr, cut)
+            width = self.width
+            _write(sys.stderr, status if cell_len(status) <= width else set_cell_size(status, width))
         self._shown = status
+
+
+def _is_pipe(stream: TextIO) -> bool:
+    try:
+        return stat.S_ISFIFO(os.fstat(stream.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
+
+
+def _in_foreground() -> bool:
+    try:
+        return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
+    except (OSError, ValueError):
+        return True  # Job control applies only to the controlling terminal.
 
 
 def _width() -> int:

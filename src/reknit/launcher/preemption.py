@@ -22,11 +22,11 @@ from urllib.parse import urljoin
 
 from reknit.runtime.errors import MALFORMED, UsageError
 
-EVERY = 2.0
-"""Seconds between two looks; Google gives 30 of them in all."""
-_PATIENCE = 2.0
+POLL_INTERVAL = 2.0
+"""Seconds between polls. Google Cloud gives only 30 seconds of notice."""
+_REQUEST_TIMEOUT = 2.0
 _AZURE_NAME = "/metadata/instance/compute/name?api-version=2021-02-01&format=text"
-_HEADERS = {"Metadata-Flavor": "Google", "Metadata": "true"}  # none of them minds the other's
+_HEADERS = {"Metadata-Flavor": "Google", "Metadata": "true"}  # Each cloud ignores the other's header.
 _AWS = "http://169.254.169.254"
 _GOOGLE = "http://metadata.google.internal/computeMetadata/v1/instance"
 CLOUDS = {
@@ -34,73 +34,73 @@ CLOUDS = {
     "gcp": (f"{_GOOGLE}/preempted", f"{_GOOGLE}/maintenance-event"),
     "azure": ("http://169.254.169.254/metadata/scheduledevents?api-version=2020-07-01",),
 }
-"""What is asked, by the word that stands for it."""
-_LOSES = {
-    "Preempt": "takes this machine back",
-    "Terminate": "ends this machine",
-    "Reboot": "starts this machine again",
-    "Redeploy": "moves this machine",
+"""The metadata URLs to poll, by cloud name."""
+_AZURE_ACTIONS = {
+    "Preempt": "will preempt this machine",
+    "Terminate": "will terminate this machine",
+    "Reboot": "will reboot this machine",
+    "Redeploy": "will redeploy this machine",
 }
-"""Azure's events that a process does not survive; Freeze is a pause of seconds."""
-_NOTHING = {"", "0", "false", "none", "null"}
+"""Azure events that terminate all processes. Freeze is omitted, because it only pauses the machine for seconds."""
+_NO_NOTICE = {"", "0", "false", "none", "null"}
 
 
 class Notices:
-    """Looks at a file and at a metadata service, each if it was named.
+    """Polls an optional file and an optional cloud metadata service for a preemption notice.
 
     Args:
-        file: its being there is the notice; what is in its first line is the reason.
-        url: `aws`, `gcp`, `azure` or an address.
-        say: told, once, that a service does not answer, since a notice would not be heard.
+        file: Path whose existence signals preemption. Its first line is used as the reason.
+        url: `aws`, `gcp`, `azure` or a URL.
+        notify: Called with a message when the metadata service becomes unreachable or responds again.
     """
 
-    def __init__(self, file: str, url: str, say: Callable[[str, bool], None]) -> None:
+    def __init__(self, file: str, url: str, notify: Callable[[str, bool], None]) -> None:
         if url not in CLOUDS and not url.startswith(("http://", "https://")) and url:
-            words = ", ".join(CLOUDS)
-            raise UsageError(f"--preempt-url {url} is no address", hint=f"http://…, or one of {words}")
+            clouds = ", ".join(CLOUDS)
+            raise UsageError(f"invalid --preempt-url {url}", hint=f"use an http:// or https:// URL, or one of {clouds}")
         self._file = Path(file).expanduser().absolute() if file else None
         self._urls = CLOUDS.get(url, (url,) if url else ())
-        self._say = say
-        self._deaf: set[str] = set()
+        self._notify = notify
+        self._unreachable: set[str] = set()
         self._machine = ""
 
     def check(self) -> None:
-        """See that the file is not there yet: nothing should begin on a machine that is given up."""
+        """Raise `UsageError` if the preemption file already exists, because no run should start on such a machine."""
         if self._file is not None and self._file.exists():
             raise UsageError(
-                f"{self._file} is there: it says that this machine is taken away",
-                hint="remove it if it is left from an earlier time",
+                f"the preemption file {self._file} already exists",
+                hint="remove the file if it is left over from an earlier preemption",
             )
 
     async def wait(self) -> str:
-        """Return the first notice, in words; where nothing was named that is never."""
-        while not (said := await self.look()):  # noqa: ASYNC110  (nobody tells us)
-            await asyncio.sleep(EVERY)
-        return said
+        """Wait for a preemption notice and return its text. Waits forever if no file or URL is configured."""
+        while not (reason := await self.poll()):  # noqa: ASYNC110 - the sources can only be polled
+            await asyncio.sleep(POLL_INTERVAL)
+        return reason
 
-    async def look(self) -> str:
-        """Return the notice that is there now, empty if there is none."""
-        if self._file is not None and os.path.exists(self._file):  # noqa: PTH110 - the other one raises if a mount hiccups
-            return _first_line(self._file) or f"{self._file} is there"
+    async def poll(self) -> str:
+        """Check once for a preemption notice, and return its text, or an empty string if there is none."""
+        if self._file is not None and os.path.exists(self._file):  # noqa: PTH110 - Path.exists raises on mount errors
+            return _first_line(self._file) or f"the preemption file {self._file} exists"
         for url in self._urls:
-            if said := await asyncio.to_thread(self._ask, url):
-                return said
+            if reason := await asyncio.to_thread(self._poll_url, url):
+                return reason
         return ""
 
-    def _ask(self, url: str) -> str:
+    def _poll_url(self, url: str) -> str:
         try:
             if is_azure(url) and not self._machine:
                 self._machine = _get(urljoin(url, _AZURE_NAME))
-            said = notice(url, answer, self._machine) if (answer := _get(url, _token(url))) else ""
-        except (OSError, HTTPException, *MALFORMED) as error:  # or odd answers
-            if url not in self._deaf:
-                self._say(f"{url} does not answer as a metadata service: its notice would not be heard ({error})", True)
-            self._deaf.add(url)
+            reason = notice(url, response, self._machine) if (response := _get(url, _token(url))) else ""
+        except (OSError, HTTPException, *MALFORMED) as error:
+            if url not in self._unreachable:
+                self._notify(f"failed to poll {url}, so preemption notices may be missed: {error}", True)
+            self._unreachable.add(url)
             return ""
-        if url in self._deaf:
-            self._deaf.discard(url)
-            self._say(f"{url} answers now: its notice will be heard", False)
-        return said
+        if url in self._unreachable:
+            self._unreachable.discard(url)
+            self._notify(f"{url} is responding again, so preemption notices will be received", False)
+        return reason
 
 
 def _first_line(file: Path) -> str:
@@ -111,7 +111,7 @@ def _first_line(file: Path) -> str:
 
 
 def _token(url: str) -> Mapping[str, str]:
-    """What AWS wants to be shown, asked for each time: one that is kept runs out."""
+    """Return the IMDSv2 token header for an AWS URL. Tokens expire, so a new one is requested each time."""
     if not is_aws(url):
         return {}
     token = _get(urljoin(url, "/latest/api/token"), {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
@@ -119,12 +119,15 @@ def _token(url: str) -> Mapping[str, str]:
 
 
 def _get(url: str, headers: Mapping[str, str] = {}, method: str = "GET") -> str:
-    """Return the answer, empty if there is none (404): not through a proxy, for which it would be another machine's."""
+    """Send a request to a cloud metadata service, and return the response body, or an empty string for a 404.
+
+    HTTP proxies are bypassed, because a proxy would return the metadata of its own machine.
+    """
     request = urllib.request.Request(url, headers={**_HEADERS, **headers}, method=method)  # noqa: S310
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(request, timeout=_PATIENCE) as answer:
-            text: str = answer.read(1 << 20).decode(errors="replace")
+        with opener.open(request, timeout=_REQUEST_TIMEOUT) as response:
+            text: str = response.read(1 << 20).decode(errors="replace")
             return text
     except HTTPError as error:
         if error.code == 404:
@@ -133,49 +136,53 @@ def _get(url: str, headers: Mapping[str, str] = {}, method: str = "GET") -> str:
 
 
 def is_aws(url: str) -> bool:
-    """True where a token must be asked for first (IMDSv2)."""
+    """Return True for an AWS metadata URL, which requires a token (IMDSv2)."""
     return "/latest/meta-data/" in url
 
 
 def is_azure(url: str) -> bool:
-    """True where other machines' events are told too."""
+    """Return True for Azure's scheduled events URL, which also lists the events of other machines."""
     return "/metadata/scheduledevents" in url
 
 
-def notice(url: str, answer: str, machine: str = "") -> str:
-    """Return why this machine will soon be gone, empty if it will not.
+def notice(url: str, response: str, machine: str = "") -> str:
+    """Return the preemption notice in a metadata service's response, or an empty string if there is none.
 
     Args:
-        url: what was asked.
-        answer: what it said.
-        machine: what Azure calls this machine; empty: not known, then each event counts.
+        url: The URL that was polled.
+        response: The response body.
+        machine: Azure's name for this machine. If empty, the events of all machines count.
 
     Raises:
-        ValueError: the answer has another form than the cloud's.
+        ValueError: If the response does not have the format of the cloud provider.
     """
-    answer = answer.strip()
+    response = response.strip()
     if is_aws(url):
-        told = _record(answer)
-        ends = {"stop": "stops this instance", "hibernate": "hibernates this instance"}
-        return f"AWS {ends.get(told['action'], 'takes this instance back')}{_at(datetime.fromisoformat(told['time']))}"
+        fields = _parse_object(response)
+        aws_actions = {"stop": "will stop this instance", "hibernate": "will hibernate this instance"}
+        aws_action = aws_actions.get(fields["action"], "will reclaim this instance")
+        return f"AWS {aws_action}{_at(datetime.fromisoformat(fields['time']))}"
     if is_azure(url):
-        for event in _record(answer).get("Events", []):
-            does = _LOSES.get(event["EventType"])
-            if does and (not machine or machine in event.get("Resources", [machine])):
-                begins = event.get("NotBefore")
-                return f"Azure {does}{_at(parsedate_to_datetime(begins)) if begins else ''}"
+        for event in _parse_object(response).get("Events", []):
+            action = _AZURE_ACTIONS.get(event["EventType"])
+            if action and (not machine or machine in event.get("Resources", [machine])):
+                not_before = event.get("NotBefore")
+                return f"Azure {action}{_at(parsedate_to_datetime(not_before)) if not_before else ''}"
         return ""
     if "/computeMetadata/" in url:
-        said = {"TRUE": "takes this instance back", "TERMINATE_ON_HOST_MAINTENANCE": "stops this instance: maintenance"}
-        return f"Google Cloud {said[answer]}" if answer in said else ""
-    return "" if answer.lower() in _NOTHING else f"{url} says: {answer.splitlines()[0][:200]}"
+        actions = {
+            "TRUE": "will preempt this instance",
+            "TERMINATE_ON_HOST_MAINTENANCE": "will stop this instance for maintenance",
+        }
+        return f"Google Cloud {actions[response]}" if response in actions else ""
+    return "" if response.lower() in _NO_NOTICE else f"preemption notice from {url}: {response.splitlines()[0][:200]}"
 
 
-def _record(answer: str) -> dict[str, Any]:
-    told = json.loads(answer)
-    if not isinstance(told, dict):
-        raise ValueError(f"{answer[:100]!r} is no record")  # noqa: TRY004 - the answer is wrong, no argument
-    return told
+def _parse_object(response: str) -> dict[str, Any]:
+    fields = json.loads(response)
+    if not isinstance(fields, dict):
+        raise ValueError(f"expected a JSON object, got {response[:100]!r}")  # noqa: TRY004 - malformed input
+    return fields
 
 
 def _at(when: datetime) -> str:

@@ -1,8 +1,7 @@
-"""Processes that are kept alive: started, watched, started again with a growing pause, and all ended in the end.
+"""Starts child processes, restarts them with exponential backoff, and stops them.
 
-`ProcessSupervisor.keep` starts and supervises a program, `stop` ends all programs gracefully, and `kill` ends them
-immediately. Every child is a session of its own (Ctrl-C of the terminal reaches only us) and is killed by the
-kernel when we die, however we die. `told` hears of every start and end.
+Each child runs in its own session, so the terminal's Ctrl-C reaches only the supervisor. The kernel kills the children
+when the supervisor exits for any reason.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ import psutil
 from reknit.config.home import Mark
 from reknit.runtime.errors import ControlPlaneUnreachable
 from reknit.runtime.non_utf8_text import BYTES
-from reknit.runtime.prctl import adopt_orphans, mortal
+from reknit.runtime.prctl import adopt_orphans, with_parent_death_signal
 from reknit.status.exit_status import signal_name
 
 _TAIL = 4096
@@ -33,72 +32,72 @@ USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Program:
-    """What to start."""
+    """The description of a child process to supervise."""
 
-    name: str  # for people, unique within a keeper
-    argv: tuple[str, ...]  # absolute program first
-    env: Mapping[str, str] = dataclasses.field(default_factory=dict)  # added to our own environment
-    log: Path | None = None  # file that stdout and stderr are appended to; None: lines go to the keeper's `lines`
+    name: str  # Display name; unique within a supervisor.
+    argv: tuple[str, ...]  # The command line. The first item is an absolute path.
+    env: Mapping[str, str] = dataclasses.field(default_factory=dict)  # Added to the inherited environment.
+    log: Path | None = None  # File for stdout and stderr. With None, output goes to the `lines` callback.
     pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
     unset: tuple[str, ...] = ()  # Environment variables that the program does not inherit.
 
 
 def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None = None) -> Program:
-    """A Python module as a program.
+    """Return a `Program` that runs a Python module with `python -P -m`.
 
-    `-P`: the working directory is the user's; a `queue.py` that lies there must not become ours.
+    `-P` keeps the user's working directory off `sys.path`, so that a file such as `queue.py` cannot shadow a module.
     """
     return Program(name, (sys.executable, "-P", "-m", module_name), env, log)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Backoff:
-    """How long to wait before a dead program is started again."""
+    """The exponential backoff for restarting a program that has exited."""
 
-    first: float = 0.1  # seconds before the second try; doubled each time
-    most: float = 5.0  # seconds it grows to
-    healthy: float = 10.0  # a program that lived so long starts counting anew
-    give_up: int = 6  # deaths in a row, each younger than `healthy`, after which it is not started again
+    initial: float = 0.1  # Seconds before the first restart; doubles after each failure.
+    maximum: float = 5.0  # Maximum delay in seconds.
+    healthy: float = 10.0  # Uptime in seconds that resets the failure count.
+    max_failures: int = 6  # Number of consecutive failures after which the program is not restarted.
 
-    def pause(self, deaths: int) -> float | None:
-        """Seconds to wait after so many deaths in a row, None to give up."""
-        if deaths >= self.give_up:
+    def pause(self, failures: int) -> float | None:
+        """Return the restart delay in seconds after `failures` consecutive failures, or None to stop retrying."""
+        if failures >= self.max_failures:
             return None
-        return min(self.most, self.first * 2.0 ** (deaths - 1))
+        return min(self.maximum, self.initial * 2.0 ** (failures - 1))
 
 
 @dataclasses.dataclass(slots=True)
 class Unreached:
-    """Counts a program's ends because the control plane could not be reached, those in a row.
+    """Counts a program's consecutive exits that were caused by an unreachable broker.
 
-    Each takes as long as the program waits for a broker, so it looks healthy to a `Backoff`.
+    `Backoff` cannot detect this case, because the program waits for the broker long enough to look healthy.
     """
 
-    most: int = 3  # after so many the broker counts as gone for good
+    maximum: int = 3  # Number of such exits after which the broker is considered permanently down.
     times: int = 0
 
     def ended(self, code: int) -> bool:
-        """Take in the program's exit code; True if the broker counts as gone for good."""
+        """Record a child process's exit code. Return True if it has repeatedly failed to reach the broker."""
         self.times = self.times + 1 if code == ControlPlaneUnreachable.exit_code else 0
         return self.gone
 
     @property
     def gone(self) -> bool:
-        """True if the broker counts as gone for good."""
-        return self.times >= self.most
+        """Whether the broker is considered permanently down."""
+        return self.times >= self.maximum
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Notice:
-    """One change of a kept program."""
+    """A notification that a supervised program has started or exited."""
 
     name: str
-    # `started`; `ended` (as it should); `died` and is started again after `pause` seconds; `given up`.
+    # `ended` is an expected exit. After `died`, the program restarts in `pause` seconds; after `given up` it does not.
     what: Literal["started", "ended", "died", "given up"]
     pid: int = 0
-    code: int = 0  # exit status, or minus the signal's number
+    code: int = 0  # The exit code, or the negated signal number.
     pause: float = 0.0
-    tail: str = ""  # the last lines it wrote to its log
+    tail: str = ""  # The last line of the program's log file.
 
     def __str__(self) -> str:
         name = signal_name(self.code)
@@ -106,81 +105,83 @@ class Notice:
         if self.what == "started":
             return f"{self.name} started (pid {self.pid})"
         if self.what == "died":
-            return f"{self.name} (pid {self.pid}) died: {how}; starting it again"
+            return f"{self.name} (pid {self.pid}) failed: {how}; restarting it"
         if self.what == "given up":
-            said = f": {self.tail}" if self.tail else ""
-            return f"{self.name} dies again and again ({how}){said}"
-        return f"{self.name} ended: {how}"
+            detail = f": {self.tail}" if self.tail else ""
+            return f"{self.name} keeps failing and will not be restarted ({how}){detail}"
+        return f"{self.name} exited: {how}"
 
 
-Told = Callable[[Notice], None]
-Final = Callable[[int], Awaitable[bool]]
-Lines = Callable[[str, bool, list[str]], None]
-"""Called with (program's name, True if from stderr, lines without their ends)."""
+ChangeCallback = Callable[[Notice], None]
+ExitPredicate = Callable[[int], Awaitable[bool]]
+OutputCallback = Callable[[str, bool, list[str]], None]
+"""Receives the program's name, whether the output is from stderr, and the lines without their newlines."""
 
 
-def stand_over(signalled: Callable[[int], None]) -> None:
-    """Let this process look after others to their end: hear SIGINT and SIGTERM, ignore SIGHUP, adopt their orphans."""
+def become_supervisor(on_signal: Callable[[int], None]) -> None:
+    """Prepare this process to supervise others: handle SIGINT and SIGTERM, ignore SIGHUP, and become a subreaper."""
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, signalled, number)
+        loop.add_signal_handler(number, on_signal, number)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     adopt_orphans()
 
 
 class ProcessSupervisor:
-    """Keeps programs alive until it is stopped."""
+    """Starts child processes and restarts them when they exit, until the supervisor is stopped."""
 
-    def __init__(self, told: Told, lines: Lines | None = None, backoff: Backoff | None = None) -> None:
+    def __init__(
+        self, on_change: ChangeCallback, lines: OutputCallback | None = None, backoff: Backoff | None = None
+    ) -> None:
         self._stopping = False
-        self._told = told
+        self._on_change = on_change
         self._lines = lines
         self._backoff = backoff or Backoff()
         self._tasks: dict[str, asyncio.Task[int]] = {}
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._marks: dict[str, Mark] = {}
-        self._final: dict[str, Final | None] = {}
+        self._final: dict[str, ExitPredicate | None] = {}
 
-    async def keep(self, program: Program, final: Final | None = None) -> None:
-        """Start a program and keep it alive; returns once its first process exists.
+    async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
+        """Start a program as a supervised child process, and return once the process has been spawned.
 
-        `final` is asked with each exit code whether this was the program's proper end; else it is started again.
+        After each exit, `final` is called with the exit code. The program is restarted unless `final` returns True.
         """
         if self.stopping():
             return
         self._final[program.name] = final
         process = await self._spawn(program)
-        self._tasks[program.name] = asyncio.create_task(self._watch(program, process), name=f"keep {program.name}")
+        self._tasks[program.name] = asyncio.create_task(self._watch(program, process), name=f"supervise {program.name}")
 
     def stopping(self) -> bool:
-        """True once `stop` (of all) or `kill` was called: nothing is started any more."""
+        """Return whether the supervisor is shutting down, in which case it starts no more processes."""
         return self._stopping
 
     @property
     def marks(self) -> tuple[Mark, ...]:
-        """The processes that run now."""
+        """The PID and start time of each running child process."""
         return tuple(mark for name, mark in self._marks.items() if name in self._processes)
 
     def pid(self, name: str) -> int | None:
-        """Process id of a program, None while it does not run."""
+        """Return a program's process ID, or None if it is not running."""
         process = self._processes.get(name)
         return process.pid if process else None
 
-    def keeps(self, name: str) -> bool:
-        """True if the program is kept (also while it waits to be started again)."""
+    def is_supervised(self, name: str) -> bool:
+        """Return True if the program is running or waiting to be restarted."""
         task = self._tasks.get(name)
         return task is not None and not task.done()
 
-    def knows(self, name: str) -> bool:
-        """True if the program was ever started here."""
+    def was_started(self, name: str) -> bool:
+        """Return True if this supervisor has ever started the program."""
         return name in self._tasks
 
-    async def end(self, name: str) -> int:
-        """Wait until a program is not kept any more; returns its last exit code."""
+    async def wait(self, name: str) -> int:
+        """Wait until a program has exited and will not be restarted. Return its last exit code."""
         return await asyncio.shield(self._tasks[name])
 
     def signal(self, name: str, number: int) -> bool:
-        """Send a signal to a program's process; False if it does not run."""
+        """Send a signal to a program's process. Return False if the program is not running."""
         process = self._processes.get(name)
         if process is None:
             return False
@@ -189,12 +190,12 @@ class ProcessSupervisor:
         return True
 
     async def stop(self, grace: float) -> None:
-        """End all programs politely (SIGTERM), after `grace` seconds by force."""
+        """Send SIGTERM to all child processes, and kill those that are still running after `grace` seconds."""
         self._stopping = True
         for name, task in self._tasks.items():
             if not self.signal(name, signal.SIGTERM):
                 task.cancel()
-            # a stopped process (SIGSTOP) would only see the signal when it goes on
+            # A process that is suspended by SIGSTOP cannot handle SIGTERM until it resumes.
             self.signal(name, signal.SIGCONT)
         if not self._tasks:
             return
@@ -205,7 +206,7 @@ class ProcessSupervisor:
         await asyncio.wait(self._tasks.values(), timeout=5.0)
 
     def kill(self) -> None:
-        """SIGKILL to everything, now; nothing is started any more. Needs no event loop."""
+        """Kill all child processes with SIGKILL and stop restarting them. This method does not need an event loop."""
         self._stopping = True
         for name in list(self._processes):
             self._kill_session(name)
@@ -215,7 +216,7 @@ class ProcessSupervisor:
         if process is None:
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)  # its own group: it was started as a session
+            os.killpg(process.pid, signal.SIGKILL)  # The child leads its own session and process group.
         with contextlib.suppress(ProcessLookupError):
             process.kill()
 
@@ -228,7 +229,7 @@ class ProcessSupervisor:
         signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
         try:
             process = await asyncio.create_subprocess_exec(
-                *mortal(program.argv),
+                *with_parent_death_signal(program.argv),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
@@ -242,27 +243,27 @@ class ProcessSupervisor:
                 os.close(out)
         self._processes[program.name] = process
         self._marks[program.name] = Mark.of(process.pid, program.name)
-        self._told(Notice(program.name, "started", process.pid))
+        self._on_change(Notice(program.name, "started", process.pid))
         return process
 
     async def _watch(self, program: Program, process: asyncio.subprocess.Process) -> int:
-        name, deaths, code = program.name, 0, 0
+        name, failures, code = program.name, 0, 0
         try:
             while True:
-                began = time.monotonic()
-                code = await self._outlive(program, process)
+                started = time.monotonic()
+                code = await self._wait_for_exit(program, process)
                 self._processes.pop(name, None)
                 final = self._final[name]
                 if self.stopping() or (final is not None and await final(code)):
-                    self._told(Notice(name, "ended", process.pid, code))
+                    self._on_change(Notice(name, "ended", process.pid, code))
                     return code
-                deaths = 1 if time.monotonic() - began >= self._backoff.healthy else deaths + 1
-                pause = self._backoff.pause(deaths)
+                failures = 1 if time.monotonic() - started >= self._backoff.healthy else failures + 1
+                pause = self._backoff.pause(failures)
                 tail = _tail(program.log)
                 if pause is None:
-                    self._told(Notice(name, "given up", process.pid, code, tail=tail))
+                    self._on_change(Notice(name, "given up", process.pid, code, tail=tail))
                     return code
-                self._told(Notice(name, "died", process.pid, code, pause, tail))
+                self._on_change(Notice(name, "died", process.pid, code, pause, tail))
                 await asyncio.sleep(pause)
                 if self.stopping():
                     return code
@@ -270,7 +271,7 @@ class ProcessSupervisor:
         except asyncio.CancelledError:
             return code
 
-    async def _outlive(self, program: Program, process: asyncio.subprocess.Process) -> int:
+    async def _wait_for_exit(self, program: Program, process: asyncio.subprocess.Process) -> int:
         readers = [
             asyncio.create_task(self._read(program.name, stream, error))
             for stream, error in ((process.stdout, False), (process.stderr, True))
@@ -278,7 +279,7 @@ class ProcessSupervisor:
         ]
         code = await process.wait()
         if readers:
-            # what it wrote last; a grandchild that keeps the pipe open must not keep us
+            # Read the remaining output, with a timeout because a grandchild may hold the pipe open.
             _, late = await asyncio.wait(readers, timeout=1.0)
             for task in late:
                 task.cancel()
@@ -287,9 +288,9 @@ class ProcessSupervisor:
     async def _read(self, name: str, stream: asyncio.StreamReader, error: bool) -> None:
         rest = b""
         while data := await stream.read(_CHUNK):
-            *whole, rest = (rest + data).split(b"\n")
-            if whole and self._lines:
-                self._lines(name, error, [line.decode(errors=BYTES) for line in whole])
+            *complete, rest = (rest + data).split(b"\n")
+            if complete and self._lines:
+                self._lines(name, error, [line.decode(errors=BYTES) for line in complete])
             if len(rest) > _CHUNK and self._lines:
                 self._lines(name, error, [rest.decode(errors=BYTES)])
                 rest = b""
@@ -310,9 +311,10 @@ def _tail(log: Path | None) -> str:
 
 
 def sweep(within: float = 3.0) -> list[int]:
-    """Kill every descendant of this process and reap it; returns those that live after `within` seconds.
+    """Kill and reap all descendants of this process.
 
-    They sleep uninterruptibly, nobody can kill them.
+    Returns:
+        The PIDs that are still alive after `within` seconds, because they are in uninterruptible sleep.
     """
     deadline = time.monotonic() + within
     while True:

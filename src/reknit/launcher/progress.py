@@ -1,4 +1,4 @@
-"""What a run shows while it goes on: one live line, and a line for each thing that changes. Pure."""
+"""Formats the progress bar of `reknit run` and its one-line notices about events. All functions are pure."""
 
 from __future__ import annotations
 
@@ -13,116 +13,170 @@ from reknit.events import (
     JobScaled,
     RingRepaired,
     WorkerFailed,
+    WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.leases.progress import in_short, progress_of
+from reknit.leases.progress import progress_of, short_summaries
 from reknit.status.status import GONE, Status, Worker
-from reknit.status.worker_counts import TO_GET_ONE, headcount, in_words
+from reknit.status.worker_counts import ADD_WORKERS_HINT, headcount, in_words
 
-from .output import Colour
+from .output import Color
 
-_TOLD_ELSEWHERE = frozenset({"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed"})
-"""Alerts that say again what a world's or a checkpoint's line, the worker's own traceback or the summary says."""
+_REDUNDANT_ALERTS = frozenset({"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed"})
+"""Alerts that are not printed, because another message, a traceback or the final summary has the same information."""
+
+_MIN_BAR_WIDTH = 10
+_MAX_BAR_WIDTH = 30
 
 MODE_LINES = {
     "restart": "restart mode: after a failure, all ranks restart from the last checkpoint or State snapshot",
     "ring": "ring mode: after a failure, the other workers finish the current step, and no step is lost",
 }
 
-_ADVICE = frozenset({"load-imbalance"})  # alerts that are worth a line though nothing is wrong
+_ADVICE = frozenset({"load-imbalance"})  # Informational alerts that are printed anyway.
 
 
 def underway(status: Status) -> bool:
-    """True if a member of the present world is heard, and has the steps if there are any.
+    """Return whether training is in progress, based on the heartbeats of the job's current workers.
 
-    The next life of a member is none, and who has yet to restore may find that it begins anew.
+    A restarted worker does not count until it has rejoined. Neither does a worker that has not restored its state yet,
+    because it may find no checkpoint and start at step 0.
     """
-    lives = {(m.worker, m.incarnation) for m in status.world.members} if status.world else set()
-    heard = [w.pulse for w in status.members if w.pulse is not None and (w.worker, w.incarnation) in lives]
-    return any(pulse.committed > 0 or not status.committed for pulse in heard)
+    incarnations = {(m.worker, m.incarnation) for m in status.world.members} if status.world else set()
+    heartbeats = [
+        w.heartbeat for w in status.members if w.heartbeat is not None and (w.worker, w.incarnation) in incarnations
+    ]
+    return any(heartbeat.committed > 0 or not status.committed for heartbeat in heartbeats)
 
 
-def live_line(status: Status, *, moves: bool = True) -> str:
-    """One line: where the run is.
+def live_line(status: Status, *, started: bool = True, compact: bool = False) -> str:
+    """Describe the progress of a run in one line, including the step, loss, throughput and number of workers.
 
-    Without `moves` nobody is known to have begun yet: the world may be that of a launcher before this one.
+    Pass `started=False` until training is known to be in progress, because `status` may still list the workers of an
+    earlier launch. `compact` omits the epoch, for narrow terminals.
     """
     world = status.world
     if status.ringless:
-        there = sum(w.state not in GONE for w in status.workers.values())
-        return "  ".join([*in_short(progress_of(status.leases)), in_words(there)])
+        present = sum(w.state not in GONE for w in status.workers.values())
+        return "  ".join([*short_summaries(progress_of(status.leases)), in_words(present)])
     if world is None:
         ready = sum(w.state in {"ready", "active"} for w in status.workers.values())
-        there = sum(w.state not in GONE for w in status.workers.values())
-        return f"{status.state}: {in_words(there)}, {ready} ready" if there else status.state
+        present = sum(w.state not in GONE for w in status.workers.values())
+        return f"{status.state}: {in_words(present)}, {ready} ready" if present else status.state
     starting = world.status == "running" or any(w.state == "starting" for w in status.workers.values())
-    if starting and not moves and status.finished is None:
+    if starting and not started and status.finished is None:
         return _starting(status)
     if not world.members and not status.committed:
         return f"waiting for {world.awaiting or 'workers'}{_advice(status)}"
-    ahead = max((w.pulse for w in status.members if w.pulse), key=lambda p: p.committed, default=None)
-    committed = max(status.committed, ahead.committed if ahead else 0)
+    ahead, committed = _leading_heartbeat(status), _committed(status)
     parts = [f"step {committed}/{status.steps}" if status.steps else f"step {committed}"]
-    if ahead is not None and status.terms is not None and status.terms.epochs > 1 and status.steps_an_epoch:
-        epoch = max(committed - 1, 0) // status.steps_an_epoch + 1  # of the last step that is done
+    if not compact and ahead and status.terms is not None and status.terms.epochs > 1 and status.steps_per_epoch:
+        epoch = max(committed - 1, 0) // status.steps_per_epoch + 1  # The epoch of the last completed step.
         parts.append(f"epoch {min(epoch, status.terms.epochs)}" + (f"/{status.terms.epochs}" if status.steps else ""))
     loss = ahead.loss if ahead is not None and ahead.loss is not None else status.loss
     if loss is not None:
         parts.append(f"loss {loss:.4g}")
     if ahead is not None and ahead.rate > 0:
         parts.append(f"{ahead.rate:,.0f} samples/s")
-    learning = sum(w.state == "learning" for w in status.workers.values())
-    parts.append(headcount(world.members, status.slots) + (f", {learning} learning" if learning else ""))
-    parts.append(f"generation {world.generation}")
+    syncing = sum(w.state == "syncing" for w in status.workers.values())
+    parts.append(headcount(world.members, status.slots) + (f", {syncing} syncing" if syncing else ""))
+    if ahead is not None and ahead.step_seconds > 0 and status.steps and status.state in {"running", "degraded"}:
+        parts.append(f"{_duration(max(status.steps - committed, 0) * ahead.step_seconds)} left")
     if status.state not in {"running", "starting"}:
-        why = f"waiting for {world.awaiting}{_advice(status)}" if status.state == "paused" else status.trouble
+        why = f"waiting for {world.awaiting}{_advice(status)}" if status.state == "paused" else status.degraded_reason
         parts.append(f"{status.state}: {why}" if why and status.state in {"paused", "degraded"} else status.state)
     return "  ".join(parts)
 
 
-def _coming(status: Status) -> list[Worker]:
-    """Workers that have come and are in no ring yet."""
-    return [w for w in status.workers.values() if w.state in {"starting", "ready", "learning"}]
+def progress_bar(status: Status, width: int, *, started: bool = True, unicode: bool = True) -> str:
+    """Format the progress line of a run, with a bar in front if the total is known and the bar fits in `width`."""
+    text = live_line(status, started=started)
+    if width - len(text) - 1 < _MIN_BAR_WIDTH:
+        text = live_line(status, started=started, compact=True)
+    if status.ringless:
+        leases = progress_of(status.leases)
+        done, total = sum(lease["done"] for lease in leases), sum(lease["shards"] for lease in leases)
+    else:
+        done, total = _committed(status), status.steps if started else 0
+    # The length changes only in large increments, so that the bar stays still when the numbers change in width.
+    length = min(_MAX_BAR_WIDTH, (width - len(text) - 1) // _MIN_BAR_WIDTH * _MIN_BAR_WIDTH)
+    if not total or length <= 0:
+        return text
+    filled = length * min(done, total) // total
+    full, empty = "█░" if unicode else "#-"
+    return f"{full * filled}{empty * (length - filled)} {text}"
+
+
+def has_throughput(status: Status) -> bool:
+    """Return whether any worker has completed a training step and reported its throughput."""
+    ahead = _leading_heartbeat(status)
+    return ahead is not None and ahead.rate > 0
+
+
+def _leading_heartbeat(status: Status) -> WorkerHeartbeat | None:
+    """Return the latest heartbeat of the worker that has completed the most training steps."""
+    return max((w.heartbeat for w in status.members if w.heartbeat), key=lambda p: p.committed, default=None)
+
+
+def _committed(status: Status) -> int:
+    """Return the number of committed steps. Heartbeats report them earlier than the event log does."""
+    ahead = _leading_heartbeat(status)
+    return max(status.committed, ahead.committed if ahead else 0)
+
+
+def _duration(seconds: float) -> str:
+    """Format a duration as M:SS, or as H:MM:SS from one hour."""
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
+
+
+def _joining(status: Status) -> list[Worker]:
+    """Return the workers that have started but have not joined the ring yet."""
+    return [w for w in status.workers.values() if w.state in {"starting", "ready", "syncing"}]
 
 
 def _advice(status: Status) -> str:
-    """How to get a worker, where none is on its way."""
-    return "" if _coming(status) or not status.workers else f" ({TO_GET_ONE})"
+    """Return a hint on how to add a worker to a paused job, or an empty string if one is already joining."""
+    return "" if _joining(status) or not status.workers else f" ({ADD_WORKERS_HINT})"
 
 
 def _starting(status: Status) -> str:
-    """Nobody of the world is heard: who comes, and what is there to go on from."""
-    new = _coming(status)
+    """Format the progress line for a run that is starting, with the number of ready workers and completed steps."""
+    new = _joining(status)
     ready = sum(w.state != "starting" for w in new)
-    came = f": {in_words(len(new))}, {ready} ready" if new else ""
-    of = f" of {status.steps}" if status.steps else ""  # a script for torchrun does not say how many there will be
-    before = f"; {status.committed}{of} steps were committed before" if status.committed else ""
-    return f"starting{came}{before}"
+    joining = f": {in_words(len(new))}, {ready} ready" if new else ""
+    of = f" of {status.steps}" if status.steps else ""  # Scripts in restart mode do not report a total.
+    before = f"; {status.committed}{of} steps already committed" if status.committed else ""
+    return f"starting{joining}{before}"
 
 
 def missing(status: Status) -> str:
-    """What a paused run waits for; empty if it does not."""
+    """Return a description of what a paused run is waiting for, or an empty string if it is not paused."""
     world = status.world
     paused = status.finished is None and not status.ringless and world is not None and world.status == "paused"
     return world.awaiting if paused and world is not None else ""
 
 
-def mark(status: Status, *, moves: bool = True) -> tuple[object, ...]:
-    """What must differ for another progress line to be worth it where there is no live line."""
-    steps = max((w.pulse.committed for w in status.members if w.pulse), default=0)
+def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
+    """Return a tuple that summarizes a run's progress. A new progress line is logged only when the tuple changes."""
+    steps = max((w.heartbeat.committed for w in status.members if w.heartbeat), default=0)
     known = sum(w.state != "starting" for w in status.workers.values())
-    started = (len(status.workers), known) if not status.members or not moves else ()
+    startup = (len(status.workers), known) if not status.members or not started else ()
     generation = status.world.generation if status.world else 0
     tenths = tuple(10 * one["done"] // one["shards"] for one in progress_of(status.leases))
-    return status.state, generation, max(steps, status.committed), started, moves, tenths
+    return status.state, generation, max(steps, status.committed), startup, started, tenths
 
 
-def line_of(  # noqa: PLR0911  (one a kind)
+def line_of(  # noqa: PLR0911 - one return per event type
     event: Event, *, slots: int = 0, awaited: bool = True, committed: int = 0
-) -> tuple[str, Colour] | None:
-    """The line that an event is worth, and its colour; None: none. `committed`: steps before the event.
+) -> tuple[str, Color] | None:
+    """Return the console message for an event and its color, or None if the event is not shown to the user.
 
-    Without `awaited` it does not say what a paused world waits for: that was said a moment ago.
+    Args:
+        event: The event to describe.
+        slots: Number of micro-batches per step, which determines how many workers are spares.
+        awaited: Whether to mention what a paused run is waiting for.
+        committed: Number of steps that were committed before the event.
     """
     match event:
         case WorldChanged(mode="restart") | WorkerFailed():
@@ -130,24 +184,24 @@ def line_of(  # noqa: PLR0911  (one a kind)
         case WorldChanged():
             return _world(event, slots, awaited=awaited)
         case RingRepaired(without=dead):
-            return f"world {event.generation} went on without {', '.join(dead)} from step {event.step}", "yellow"
+            return f"recovered at step {event.step} without {', '.join(dead)}", "yellow"
         case CheckpointWritten(waits=True, chunk=manifest.INDEX_NUMBER):
             last = manifest.last_checkpoint_id(manifest.run_of(event.checkpoint), event.step, event.generation)
-            return ("uploading the last checkpoint", "") if event.checkpoint == last else None
+            return ("uploading the final checkpoint", "") if event.checkpoint == last else None
         case CheckpointCommitted():
-            return f"checkpoint of step {event.step} written: {event.path}", ""
+            return f"saved a checkpoint at step {event.step}: {event.path}", ""
         case CheckpointFailed():
             return f"checkpoint failed: {event.reason}", "yellow"
         case CheckpointRestored():
             return _restored(event, committed)
         case JobScaled():
             return f"scaled to {in_words(event.workers)}", ""
-        case Alert() if event.alert in _ADVICE or (event.severity != "info" and event.alert not in _TOLD_ELSEWHERE):
+        case Alert() if event.alert in _ADVICE or (event.severity != "info" and event.alert not in _REDUNDANT_ALERTS):
             return _alert(event)
     return None
 
 
-def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Colour] | None:
+def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Color] | None:
     if isinstance(event, WorkerFailed):
         return (f"root cause: {event.error}{_indented(event.traceback)}", "red") if event.rank >= 0 else None
     if event.status == "running":
@@ -159,60 +213,60 @@ def _indented(text: str) -> str:
     return "".join(f"\n  {line}" for line in text.splitlines())
 
 
-def _alert(alert: Alert) -> tuple[str, Colour]:
+def _alert(alert: Alert) -> tuple[str, Color]:
     if alert.state == "cleared":
-        return f"over: {alert.alert} ({alert.subject})", ""
+        return f"resolved: {alert.alert} ({alert.subject})", ""
     hint = f" ({alert.suggestion})" if alert.suggestion else ""
     text = f"{alert.severity}: {alert.alert}: {alert.reason}{hint}{_indented(alert.details)}"
     return text, "red" if alert.severity == "critical" else "yellow"
 
 
-def _world(world: WorldChanged, slots: int, *, awaited: bool) -> tuple[str, Colour] | None:
-    head = f"world {world.generation}: {headcount(world.members, slots)}"
-    if world.status == "paused" and not world.members and not world.removed:
-        return (f"world {world.generation}: waiting for {world.awaiting or 'workers'}", "") if awaited else None
-    if world.status == "paused":
-        waits = f"; waiting for {world.awaiting}" if awaited and world.awaiting else ""
-        crew = f"{head}, " if world.members else f"world {world.generation}: "
-        return f"{crew}paused: {world.reason}{waits}", "yellow"
+def _world(world: WorldChanged, slots: int, *, awaited: bool) -> tuple[str, Color] | None:
     if world.status == "finished":
-        return None  # the summary tells it
-    return f"{head}: {world.reason}", "yellow" if world.removed else "cyan"
+        return None  # The final summary reports this.
+    workers = headcount(world.members, slots)
+    if world.status == "running":
+        return f"{world.reason}; training with {workers}", "yellow" if world.removed else "cyan"
+    if not world.members and not world.removed:
+        return (f"waiting for {world.awaiting or 'workers'}", "") if awaited else None
+    state = f"paused with {workers}" if world.members else "paused"
+    waiting = f", waiting for {world.awaiting}" if awaited and world.awaiting else ""
+    return f"{world.reason}; {state}{waiting}", "yellow"
 
 
-def _restored(event: CheckpointRestored, committed: int) -> tuple[str, Colour] | None:
+def _restored(event: CheckpointRestored, committed: int) -> tuple[str, Color] | None:
     skipped = "".join(f"; skipped {reason}" for reason in event.skipped)
     if event.checkpoint:
-        of = "" if (run := manifest.run_of(event.checkpoint)) in ("", event.run) else f", of run {run}"
-        of += f", {event.counted} there: its batches had another size" if event.counted >= 0 else ""
+        of = "" if (run := manifest.run_of(event.checkpoint)) in ("", event.run) else f", from run {run}"
+        of += f", saved as step {event.counted} with a different batch size" if event.counted >= 0 else ""
         return (
             f"restored from checkpoint {event.checkpoint} (step {event.step}{of}){skipped}",
             "yellow" if skipped else "cyan",
         )
     if event.memory:
-        return f"goes on after {event.step} steps, from what {event.worker} found in memory", "cyan"
+        return f"resumed at step {event.step} from an in-memory snapshot that {event.worker} loaded", "cyan"
     if event.step:
-        return f"goes on after {event.step} steps, from a state that the script has loaded itself", "cyan"
+        return f"resumed at step {event.step} from a state that the script loaded", "cyan"
     if not skipped and not committed:
         return None
-    what = "could be used" if skipped else "was written"
-    lost = f", without the {committed} steps of before" if committed else ""
-    return f"no checkpoint {what}, beginning at step 0{lost}{skipped}", "yellow"
+    what = "is usable" if skipped else "was written"
+    lost = f" and discarding {committed} earlier steps" if committed else ""
+    return f"no checkpoint {what}; starting at step 0{lost}{skipped}", "yellow"
 
 
-AGAIN = 60.0  # seconds after which the same is said once more
+REPEAT_INTERVAL = 60.0  # Seconds after which an unchanged "waiting for" notice is repeated.
 
 
-class Awaited:
-    """What a run waits for is said once; again when it changes, and each minute while it goes on."""
+class WaitingNotices:
+    """Rate-limits the "waiting for ..." messages of a paused run, so that the same text is printed once per minute."""
 
     def __init__(self) -> None:
         self._text = ""
         self._at = 0.0
 
-    def worth(self, text: str, now: float) -> bool:
-        """True if it should be said now; then it counts as said."""
-        if not text or (text == self._text and now - self._at < AGAIN):
+    def should_print(self, text: str, now: float) -> bool:
+        """Return True if the message `text` is new or was last printed over a minute ago, and record it if so."""
+        if not text or (text == self._text and now - self._at < REPEAT_INTERVAL):
             return False
         self._text, self._at = text, now
         return True

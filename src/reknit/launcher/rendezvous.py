@@ -1,8 +1,8 @@
-"""Brings the nodes of a torchrun command together: one node starts the broker, and the others wait for it.
+"""Implements the rendezvous for torchrun's flags: one node starts the NATS broker, and the others wait for it.
 
-All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS sends to every
-client before authentication, contains the job's name. Nodes therefore agree on that name even if they spell the
-address differently.
+All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS sends to every client
+before authentication, contains the job's name. Nodes therefore agree on that name even if they spell the address
+differently.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _SERVER_NAME = re.compile(rb'"server_name":"rendezvous-[0-9a-f]+-([A-Za-z0-9_-]+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Meeting:
-    """This node's part in a rendezvous."""
+    """This node's role in a rendezvous, and the values that it needs to connect."""
 
     rendezvous: Rendezvous
     job: str
@@ -53,18 +53,18 @@ class Meeting:
 
 
 def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: str) -> Meeting:
-    """Determine this node's part. A node that cannot start the broker waits here until the broker is running.
+    """Determine whether this node hosts the rendezvous. If it does not, wait until the host has started the broker.
 
-    ``job``, ``secret`` and ``host`` are empty unless the user has given them.
+    ``job``, ``secret`` and ``host`` are empty unless the user has specified them.
     """
     if home.secure.exists():
         raise UsageError(
-            f"this cluster is secured, so nodes cannot meet at {rendezvous} with a shared secret",
+            f"this cluster is secured, so the rendezvous at {rendezvous} cannot use a shared secret",
             hint="start the broker with `reknit up --host ADDRESS`, and add --nats KEY_FILE --job NAME on every node",
         )
     if not secret and not is_loopback(rendezvous.host):
         raise UsageError(
-            f"nodes that meet at {rendezvous} need a shared secret, but REKNIT_SECRET is not set",
+            f"nodes that use the rendezvous at {rendezvous} need a shared secret, but REKNIT_SECRET is not set",
             hint="generate a value once with `openssl rand -hex 32`, then `export REKNIT_SECRET=<value>` on every node",
         )
     if rendezvous.host == "localhost":
@@ -82,7 +82,7 @@ def locate(rendezvous: Rendezvous, *, job: str, secret: str, home: Home, host: s
 
 
 def derive(secret: str, job: str, purpose: str) -> str:
-    """Derive a secret for one job and one purpose. The result does not reveal the shared secret."""
+    """Derive a per-job secret for the given purpose from the nodes' shared secret, using HMAC-SHA256."""
     return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
 
 
@@ -99,7 +99,7 @@ def credentials_of(secret: str, job: str) -> Credentials:
 
 
 async def connect(meeting: Meeting, plane: ControlPlane, source: str) -> Bus:
-    """Start the broker if that falls to this node, and connect to it."""
+    """Start the broker if this node hosts the rendezvous, and connect to it."""
     at, credentials = meeting.rendezvous, credentials_of(meeting.secret, meeting.job)
     endpoint = Endpoint(
         url=f"nats://{at}",
@@ -139,9 +139,9 @@ async def _start_broker(meeting: Meeting, plane: ControlPlane) -> None:
         if await _job_at(at) != meeting.job:
             raise UsageError(
                 f"failed to start the broker at {at}: {error}",
-                hint="give a free port in --rdzv-endpoint or --master-port",
+                hint="set --rdzv-endpoint or --master-port to a free port",
             ) from None
-        plane.folder = None  # The event log is in another state directory, so this launcher cannot take over.
+        plane.directory = None  # The event log is in another state directory, so this launcher cannot take over.
 
 
 async def _wait_for_broker(at: Rendezvous, job: str) -> str:

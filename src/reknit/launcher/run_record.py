@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.checkpoint.object_store import folder_at
-from reknit.checkpoint.storage import Folder
+from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.storage import StoragePath
 from reknit.events import JobSubmitted
 from reknit.run.resume import RunRecord
 from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
@@ -20,7 +20,7 @@ _TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.
 
 
 def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
-    """Return the record in the checkpoint directory of ``spec``, or None if there is none.
+    """Read the record of a job's latest run from `run.json` in the checkpoint directory, or return None if missing.
 
     Raises:
         CheckpointError: If the record is damaged or unreadable.
@@ -39,7 +39,7 @@ def read_record(spec: JobSubmitted, job: str) -> RunRecord | None:
 
 
 def record_start(spec: JobSubmitted, job: str) -> None:
-    """Record ``spec`` as the job's latest run."""
+    """Record a newly started run in `run.json` in the checkpoint directory, so that it can be resumed later."""
     _write(_path(spec, job), RunRecord.of(spec))
 
 
@@ -50,11 +50,11 @@ def record_completion(spec: JobSubmitted, job: str) -> None:
         _write(_path(spec, job), msgspec.structs.replace(record, completed=True))
 
 
-def _path(spec: JobSubmitted, job: str) -> Folder:
-    return folder_at(spec.checkpoint_dir, patience=_TIMEOUT) / job / _FILE
+def _path(spec: JobSubmitted, job: str) -> StoragePath:
+    return storage_path(spec.checkpoint_dir, timeout=_TIMEOUT) / job / _FILE
 
 
-def _write(path: Folder, record: RunRecord) -> None:
+def _write(path: StoragePath, record: RunRecord) -> None:
     # Unlike msgspec, the json module accepts arguments that are not valid UTF-8.
     data = json.dumps(msgspec.structs.asdict(record), indent=2).encode() + b"\n"
     if not isinstance(path, Path):

@@ -18,11 +18,11 @@ from pathlib import Path
 import msgspec
 
 from reknit.checkpoint.formats.weight_files import weight_files
-from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.storage import is_address
 from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import AgentContext, Endpoint, RankOptions
-from reknit.config.home import Home, JobFolder, read_secret, secret_check, write_private
+from reknit.config.home import Home, JobDirectory, read_secret, secret_check, write_private
 from reknit.config.host_discovery import Source, source_of
 from reknit.config.resolve import SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
@@ -38,10 +38,10 @@ from .rendezvous import Meeting, derive
 from .torchrun_flags import Interpretation, name_from
 from .user_script import Script
 
-_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (refused, not bound)
+_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are rejected, not bound
 AGENT = "agent"
-_LONGEST = 100_000
-"""Bytes; Linux takes no more than 128 KiB in one variable, and `train.py data/*` has more files than that."""
+_MAX_ENV_BYTES = 100_000
+"""Size in bytes above which the agent's context is passed in a file. Linux limits a variable to 128 KiB."""
 _CONVERTED_SETTINGS = (
     "autoscale",
     "checkpoint_dir",
@@ -52,22 +52,22 @@ _CONVERTED_SETTINGS = (
     "resume",
     "verify_weights",
 )
-"""Settings that `order_of` converts, instead of copying them to the field of the same name."""
+"""The settings whose values must be converted before they are stored in the `JobSubmitted` event."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Order:
-    """What to run."""
+class LaunchSpec:
+    """The validated configuration of one `reknit run` command, including the script and the node's settings."""
 
     job: str
-    spec: JobSubmitted  # the submission that this run would make
-    here: NodeSettings  # as they were given
+    spec: JobSubmitted  # The event to publish if this command starts a new run.
+    here: NodeSettings  # This node's settings.
     node: str
-    identity: str  # what the platform calls the run, "" if it does not say
-    labels: dict[str, str]  # what this node says of itself
-    hosts: Source | None  # where the list of hosts that take part is read, None: nobody lists them
+    identity: str  # The scheduler's ID of the run; empty if there is none.
+    labels: dict[str, str]  # This node's labels.
+    hosts: Source | None  # The source of the host list from `--discover`, if any.
     secret: str
-    module: bool  # True: the script is a module's name
+    module: bool  # Whether `script` is a module name.
     script: str  # The script as the user typed it.
     ranks: RankOptions
     rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
@@ -77,14 +77,14 @@ class Order:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class PlaneAt:
-    """Where the job's control plane is, as found before anything is started."""
+class ControlPlaneLocation:
+    """The location of the job's control plane, determined before any process is started."""
 
-    endpoint: Endpoint | None = None  # a broker that is given, or that of `reknit up`
-    folder: JobFolder | None = None  # else the folder whose broker is used or started
-    host: str = ""  # address that a broker started here listens on
-    port: int = 0  # port of it, 0: any
-    standby: bool = False  # a second membership service is kept as well
+    endpoint: Endpoint | None = None  # The broker of `--nats` or `reknit up`.
+    directory: JobDirectory | None = None  # Without an endpoint, the directory whose broker is used or started.
+    host: str = ""  # Listen address, if this launcher starts the broker.
+    port: int = 0  # Listen port; 0 selects one automatically.
+    standby: bool = False  # Whether to run a second membership service.
     meeting: Meeting | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
 
 
@@ -94,7 +94,7 @@ def random_name(stem: str) -> str:
 
 
 def take_secret(settings: Settings) -> str:
-    """Return the secret that the user has given, if any, and remove it from the environment that children inherit."""
+    """Return the user's shared secret, if any, and unset `REKNIT_SECRET` so that child processes do not inherit it."""
     os.environ.pop("REKNIT_SECRET", None)
     control = settings.control
     return read_secret(Path(control.secret_file)) if control.secret_file else control.secret.strip()
@@ -104,112 +104,118 @@ def order_of(
     settings: Settings,
     flags: Interpretation,
     script: Script,
-    folder: JobFolder,
+    directory: JobDirectory,
     *,
     secret: str,
     key: Key | None,
     meeting: Meeting | None,
-) -> Order:
-    """Work out what to run. The job's directory must exist. ``secret`` is empty unless the user has given one."""
-    job = folder.name
-    wanted, node, saves = settings.job, settings.node, settings.checkpoint
+) -> LaunchSpec:
+    """Build and validate the configuration of a `reknit run` command from its settings and script.
+
+    The job's directory must exist. If ``secret`` is empty, a default secret is used.
+    """
+    job = directory.name
+    job_settings, node, checkpointing = settings.job, settings.node, settings.checkpoint
     if settings.node.host:
         check_host(settings.node.host)
         if settings.node.host in _WILDCARDS:
             raise UsageError(
-                f"{settings.node.host} is no address that another machine can reach",
-                hint="give --host one of this machine's own addresses (`hostname -I` lists them)",
+                f"invalid --host {settings.node.host}: other machines cannot connect to a wildcard address",
+                hint="set --host to one of this machine's own addresses (`hostname -I` lists them)",
             )
-    resumes = saves.resume not in ("auto", "never")
+    resumes = checkpointing.resume not in ("auto", "never")
     if resumes and not (flags.job or meeting):
         raise UsageError(
-            "without a name each run is a job of its own, so there is nothing to resume",
-            hint="name the job that has the checkpoints: --job NAME (`reknit status --all` lists those known here)",
+            "--resume needs a job name, because each unnamed run is a new job",
+            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
         )
-    if saves.init_from and resumes:
+    if checkpointing.init_from and resumes:
         raise UsageError(
-            f"--init-from cannot be combined with --resume {saves.resume}, which loads the weights from a checkpoint",
+            f"--init-from cannot be combined with --resume {checkpointing.resume}, which also loads weights",
             hint="remove one of the two flags",
         )
-    weights = saves.init_from
+    weights = checkpointing.init_from
     if weights and not is_address(weights):
-        weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - without `..`
-    if weights and not folder.run_file.exists():  # else it may go on from a checkpoint, and the file be gone
+        weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - unlike Path.absolute, this removes `..`
+    if weights and not directory.run_file.exists():  # A job that resumes no longer needs the file.
         weight_files(weights)
     if meeting or (secret and not settings.control.secret_file):
         # Workers receive the job's secret, so it must differ from the shared secret, which other jobs may use.
         secret = derive(meeting.secret if meeting else secret, job, "job")
-    secret = secret or _default_secret(folder, key)
-    where = str(folder_at(saves.checkpoint_dir or str(folder.checkpoints)))
+    secret = secret or _default_secret(directory, key)
+    where = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
     check_checkpoint_dir(where, job)
     if node.data_dir:
         check_data_dir(node.data_dir)
     spec = JobSubmitted(
-        **child_process_env.matching_fields(JobSubmitted, wanted, saves, without=_CONVERTED_SETTINGS),
+        **child_process_env.matching_fields(JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS),
         run=f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}",
         script=script.target,
         args=script.args,
-        min_nodes=wanted.nnodes.least,
-        max_nodes=wanted.nnodes.most,
-        nproc_per_node=count_workers(wanted.nproc_per_node),
+        min_nodes=job_settings.nnodes.least,
+        max_nodes=job_settings.nnodes.most,
+        nproc_per_node=count_workers(job_settings.nproc_per_node),
         secret_check=secret_check(secret, job),
         checkpoint_dir=where,
-        checkpoint_keep=saves.keep,
+        checkpoint_keep=checkpointing.keep,
         mode=flags.mode,
         stop_on_repeat=not settings.given("max_restarts"),
         last_call=flags.last_call,
-        fresh=saves.resume == "never",
+        fresh=checkpointing.resume == "never",
         init_from=weights,
         resume=resumes,
-        resume_run=saves.resume if resumes and saves.resume != "latest" else "",
-        # where arithmetic may differ the weights do, and nothing is wrong with that
-        verify_weights=wanted.verify_weights and wanted.numerics == "strict",
-        chaos=wanted.allow_chaos,
-        autoscale=_autoscale(wanted.autoscale),
-        gossip=wanted.gossip if wanted.nnodes.most > 1 else "off",
+        resume_run=checkpointing.resume if resumes and checkpointing.resume != "latest" else "",
+        # With relaxed numerics, the workers' weights are expected to differ.
+        verify_weights=job_settings.verify_weights and job_settings.numerics == "strict",
+        chaos=job_settings.allow_chaos,
+        autoscale=_autoscale(job_settings.autoscale),
+        gossip=job_settings.gossip if job_settings.nnodes.most > 1 else "off",
     )
     if key is not None:
         check_torch_connections(node, spec)
     at_terminal = sys.stdin is not None and sys.stdin.isatty()
-    return Order(
+    return LaunchSpec(
         job=job,
         spec=spec,
         here=node,
         node=node.node or (meeting.node if meeting else node_name()),
         # As with torchrun, a rendezvous command starts a new run even if it is repeated within one Slurm step.
-        identity=wanted.run_id if meeting else identity(wanted.run_id, os.environ, at_terminal=at_terminal),
+        identity=job_settings.run_id if meeting else identity(job_settings.run_id, os.environ, at_terminal=at_terminal),
         labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
         secured=key is not None,
-        ring=wanted.ring,
+        ring=job_settings.ring,
         module=bool(script.module),
         script=script.typed,
         ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=key is None or node.trust_network),
         rendezvous=meeting is not None,
-        named=bool(wanted.job),
+        named=bool(job_settings.job),
     )
 
 
-def key_for(home: Home, at: PlaneAt, job: str) -> Key | None:
-    """Return the key that this run will use, if it is good for that; None where nothing is secured."""
+def key_for(home: Home, at: ControlPlaneLocation, job: str) -> Key | None:
+    """Load and validate the credentials for running `job` in a secured cluster, or return None if it is unsecured."""
     own = str(key_path(home.secure)) if home.secure.exists() else ""
     path = own if at.endpoint is None else at.endpoint.key
     if not path:
         if own:
-            output.warn("--nats names no key file: this run is not secured")
+            output.warn("this run is not secured, because --nats is not a credentials file")
         return None
     key = read_key(path)
     if key.role == "reader":
-        hint = "have one made that may train: reknit secure node NAME"
-        raise Unauthorized(f"the key {key.name!r} is a reader's: it may only look", hint=hint)
+        hint = "create credentials that can train with `reknit secure node NAME`"
+        raise Unauthorized(f"the credentials {key.name!r} are read-only", hint=hint)
     if warning := key.check(job):
         output.warn(warning)
     return key
 
 
 def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
-    """Reject a run in a secured cluster that needs torch's own connections, unless the network is trusted."""
+    """Raise `UsageError` if a run in a secured cluster would use PyTorch's unauthenticated connections.
+
+    `--trust-network` disables this check.
+    """
     if node.trust_network:
         return
     if spec.transport != "tcp":
@@ -224,57 +230,69 @@ def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
     )
 
 
-def _default_secret(folder: JobFolder, key: Key | None) -> str:
-    if key is None or (folder.path / "secret").exists():  # a job from before `secure init` keeps its own
-        return folder.secret()
-    return key.for_job(key.secret, folder.name)
+def _default_secret(directory: JobDirectory, key: Key | None) -> str:
+    if key is None or (directory.path / "secret").exists():  # A job created before `secure init` keeps its secret.
+        return directory.secret()
+    return key.for_job(key.secret, directory.name)
 
 
 def _autoscale(text: str) -> str:
-    """A deadline such as 6h counts from now."""
+    """Normalize an autoscaling goal, converting a relative deadline such as 6h into an absolute time."""
     goal = scaling_goal.parse(text)
     return scaling_goal.text_of(goal.by(time.time()) if goal else None)
 
 
-def plane_of(settings: Settings, home: Home, folder: JobFolder, meeting: Meeting | None) -> PlaneAt:
-    """Find where the job's control plane is: given, where the job's log lies already, `reknit up`, or its own."""
+def locate_control_plane(
+    settings: Settings, home: Home, directory: JobDirectory, meeting: Meeting | None
+) -> ControlPlaneLocation:
+    """Determine which NATS broker a job uses.
+
+    In order of precedence, this is the broker of a rendezvous, the broker given by `--nats`, the job's existing broker,
+    the broker of `reknit up`, or a new broker.
+    """
     standalone = settings.torchrun.standalone
     if meeting is not None:
-        return PlaneAt(folder=folder if meeting.may_host else None, standby=settings.control.standby, meeting=meeting)
+        return ControlPlaneLocation(
+            directory=directory if meeting.may_host else None, standby=settings.control.standby, meeting=meeting
+        )
     if settings.control.nats:
         if standalone:
-            raise UsageError("--standalone and --nats do not go together", hint="leave one of them out")
+            raise UsageError("--standalone cannot be combined with --nats", hint="remove one of the two flags")
         given = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
-        return PlaneAt(given, standby=settings.control.standby)
-    own = PlaneAt(folder=folder, host=settings.node.host, port=settings.control.port, standby=settings.control.standby)
-    if folder.controlled and not folder.holder().startswith(broker_lookup.READ):
-        return own  # another node of this machine takes part already
+        return ControlPlaneLocation(given, standby=settings.control.standby)
+    own = ControlPlaneLocation(
+        directory=directory, host=settings.node.host, port=settings.control.port, standby=settings.control.standby
+    )
+    if directory.controlled and not directory.holder().startswith(broker_lookup.READ):
+        return own  # Another launcher on this machine already runs the job's broker.
     up = home.up.endpoint() if home.up.controlled else None
-    if standalone or up is None or broker_lookup.folder_of(home, folder) == folder:
+    if standalone or up is None or broker_lookup.store_directory(home, directory) == directory:
         _warn_of_loopback(settings)
         return own
-    return PlaneAt(up, standby=settings.control.standby)
+    return ControlPlaneLocation(up, standby=settings.control.standby)
 
 
 def _warn_of_loopback(settings: Settings) -> None:
     if settings.job.nnodes.most > 1 and is_loopback(settings.node.host or "127.0.0.1"):
-        output.note("the broker listens on 127.0.0.1: nodes on other machines need --host with an address of this one")
+        output.note(
+            "the broker listens only on 127.0.0.1; to let other machines join, add --host with this machine's address"
+        )
 
 
 def workers_of(spec: JobSubmitted, nproc: int) -> int:
-    """How many workers a node starts with: a job of one node has its spares there, else other nodes bring them."""
+    """Return the number of workers that a node starts. In a single-node job, this includes the standby workers."""
     return nproc + (spec.spares if spec.max_nodes == 1 else 0)
 
 
 def agent_program(
-    order: Order, spec: JobSubmitted, *, node: str, endpoint: Endpoint, host: str, folder: JobFolder
+    order: LaunchSpec, spec: JobSubmitted, *, node: str, endpoint: Endpoint, host: str, directory: JobDirectory
 ) -> process_supervisor.Program:
-    """Return the agent's program."""
+    """Return the command and environment for starting this node's agent, which supervises the workers."""
     here, console = order.here, _console()
     # Only the services use the broker's system account, and the script can read whatever the agent receives.
     endpoint = msgspec.structs.replace(endpoint, system_user="", system_password="")
     converted = ("node", "host", "data_dir", "spares", "script", "args", "labels")
-    told = AgentContext(
+    context = AgentContext(
         **child_process_env.matching_fields(AgentContext, spec, here, without=converted),
         endpoint=endpoint.acting_as("agent", order.job, node),
         job=order.job,
@@ -282,7 +300,7 @@ def agent_program(
         node=node,
         secret=order.secret,
         host=host,
-        data_dir=str(Path(here.data_dir or folder.home / "data").expanduser().absolute()),
+        data_dir=str(Path(here.data_dir or directory.home / "data").expanduser().absolute()),
         nproc=workers_of(spec, order.spec.nproc_per_node),
         spares=workers_of(spec, 0),
         script=order.script,
@@ -290,17 +308,17 @@ def agent_program(
         module=order.module,
         identity=order.identity,
         labels=order.labels,
-        log_dir=str(folder.logs),
+        log_dir=str(directory.logs),
         log_bytes=here.log_size << 20,
         memory_bytes=here.memory << 20,
         ranks=msgspec.structs.replace(order.ranks, console=console),
     )
-    text = child_process_env.to_env(told)
-    if len(text) > _LONGEST:
-        file = folder.path / f"agent-{node}.json"
+    text = child_process_env.to_env(context)
+    if len(text) > _MAX_ENV_BYTES:
+        file = directory.path / f"agent-{node}.json"
         write_private(file, text.encode())
         text = f"@{file}"
-    env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(folder.traces)}
+    env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(directory.traces)}
     program = process_supervisor.module(AGENT, "reknit.worker.agent", env)
     return dataclasses.replace(program, pass_fds=console, unset=SECRET_ENV)
 

@@ -13,61 +13,61 @@ import time
 import msgspec
 
 from reknit.bus.bus import Bus
-from reknit.config.home import ControlFolder, Home, Mark, write_private
+from reknit.config.home import ControlDirectory, Home, Mark, write_private
 from reknit.config.settings import ControlSettings, Settings
 from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
 from reknit.runtime.non_utf8_text import from_json, to_json
 from reknit.runtime.telemetry import environment
 
 from . import broker_lookup, output, process_supervisor
-from .control_plane import PAGE_FILE, SERVICES, STANDBY, ControlPlane, page_of
+from .control_plane import DASHBOARD_PORT_FILE, SERVICES, STANDBY, ControlPlane, read_dashboard_message
 from .local_addresses import check_host
 
-READY = 30.0  # seconds until all services must answer
+_STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
 PID_FILE = "up.json"
 
 
 class UpFile(msgspec.Struct, frozen=True, kw_only=True):
-    """Content of up.json: what `reknit down` ends."""
+    """The content of up.json, which lists the processes for `reknit down` to stop."""
 
     supervisor: Mark
     children: tuple[Mark, ...] = ()
 
 
-def read_up(folder: ControlFolder) -> UpFile | None:
-    """Read up.json, None if there is none."""
+def read_up(directory: ControlDirectory) -> UpFile | None:
+    """Read the processes of `reknit up` from up.json, or return None if the file is missing or invalid."""
     try:
-        return from_json((folder.path / PID_FILE).read_bytes(), UpFile)
+        return from_json((directory.path / PID_FILE).read_bytes(), UpFile)
     except (OSError, ValueError):
         return None
 
 
 def start(settings: Settings, *, foreground: bool) -> int:
     """Start the broker and the services unless they are running. Return the exit code."""
-    folder = Home.at(settings.control.home).up
+    directory = Home.at(settings.control.home).up
     if settings.node.host:
         check_host(settings.node.host)
-    if Home(folder.home).secure.exists():
+    if Home(directory.home).secure.exists():
         os.umask(0o077)
-    folder.make()
-    if folder.controlled:
-        endpoint = folder.endpoint()
-        output.note(f"up already: {endpoint.url if endpoint else folder.holder()}")
+    directory.make()
+    if directory.controlled:
+        endpoint = directory.endpoint()
+        output.note(f"`reknit up` is already running: {endpoint.url if endpoint else directory.holder()}")
         return 0
-    if told := environment.trouble(os.environ):
-        output.note(told)
+    if warning := environment.configuration_warning(os.environ):
+        output.note(warning)
     if foreground:
-        return asyncio.run(_Supervisor(folder, settings.node.host, settings.control).run())
-    return _background(folder, settings.node.host, settings.control)
+        return asyncio.run(_Supervisor(directory, settings.node.host, settings.control).run())
+    return _background(directory, settings.node.host, settings.control)
 
 
-def _background(folder: ControlFolder, host: str, wanted: ControlSettings) -> int:
+def _background(directory: ControlDirectory, host: str, control_settings: ControlSettings) -> int:
     command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground"]
     command += ["--host", host] if host else []
-    command += ["--port", str(wanted.port)] if wanted.port else []
-    command += ["--standby"] if wanted.standby else ["--no-standby"]
-    folder.endpoint_file.unlink(missing_ok=True)
-    log = folder.logs / "up.log"
+    command += ["--port", str(control_settings.port)] if control_settings.port else []
+    command += ["--standby"] if control_settings.standby else ["--no-standby"]
+    directory.endpoint_file.unlink(missing_ok=True)
+    log = directory.logs / "up.log"
     with log.open("ab") as out:
         start = out.tell()
         process = subprocess.Popen(
@@ -75,146 +75,163 @@ def _background(folder: ControlFolder, host: str, wanted: ControlSettings) -> in
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
-            cwd=folder.path,
+            cwd=directory.path,
             start_new_session=True,
-            env={**os.environ, "REKNIT_HOME": str(folder.path.parent)},
+            env={**os.environ, "REKNIT_HOME": str(directory.path.parent)},
         )
-    deadline = time.monotonic() + READY
+    deadline = time.monotonic() + _STARTUP_TIMEOUT
     while time.monotonic() < deadline:
-        found = read_up(folder)
+        found = read_up(directory)
         if found is not None and found.supervisor.pid == process.pid:
-            endpoint = folder.endpoint()
-            kept = (*SERVICES, STANDBY) if wanted.standby else SERVICES
-            output.note(f"up: broker {endpoint.url if endpoint else '?'}, {', '.join(kept)}")
-            page, available = page_of(folder)
-            if page:
-                (output.note if available else output.warn)(page)
+            endpoint = directory.endpoint()
+            services = (*SERVICES, STANDBY) if control_settings.standby else SERVICES
+            output.note(
+                f"started the broker at {endpoint.url if endpoint else '?'} and the services {', '.join(services)}"
+            )
+            dashboard, available = read_dashboard_message(directory)
+            if dashboard:
+                (output.note if available else output.warn)(dashboard)
             return 0
         if process.poll() is not None:
-            said = log.read_bytes()[start:].decode(errors="replace").strip()
+            log_text = log.read_bytes()[start:].decode(errors="replace").strip()
             code = process.returncode
             causes = {kind.exit_code: kind for kind in (UsageError, Unauthorized)}
-            raise causes.get(code, ControlPlaneUnreachable)(f"it did not come up:\n{said[-2000:]}", hint=f"log: {log}")
+            raise causes.get(code, ControlPlaneUnreachable)(
+                f"failed to start the control plane:\n{log_text[-2000:]}", hint=f"log: {log}"
+            )
         time.sleep(0.05)
     os.killpg(process.pid, signal.SIGTERM)
-    raise ControlPlaneUnreachable(f"it did not come up within {READY:g} s", hint=f"log: {log}")
+    raise ControlPlaneUnreachable(f"the control plane did not start within {_STARTUP_TIMEOUT:g} s", hint=f"log: {log}")
 
 
 class _Supervisor:
-    """Keeps the broker and the services until a signal comes."""
+    """Runs the broker and the services of `reknit up` until SIGINT or SIGTERM."""
 
-    def __init__(self, folder: ControlFolder, host: str, wanted: ControlSettings) -> None:
-        self._folder = folder
-        self._host, self._port = host, wanted.port
-        self._keeper = process_supervisor.ProcessSupervisor(self._noticed)
+    def __init__(self, directory: ControlDirectory, host: str, control_settings: ControlSettings) -> None:
+        self._directory = directory
+        self._host, self._port = host, control_settings.port
+        self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change)
         self._plane = ControlPlane(
-            folder, folder, self._keeper, lambda text, _warning: output.note(text), standby=wanted.standby
+            directory,
+            directory,
+            self._supervisor,
+            lambda text, _warning: output.note(text),
+            standby=control_settings.standby,
         )
         self._code = 0
         self._up = False
         self._stop = asyncio.Event()
 
     async def run(self) -> int:
-        """Run until SIGINT or SIGTERM."""
-        process_supervisor.stand_over(self._signalled)
+        """Start the broker and the services, supervise them until SIGINT or SIGTERM, and return the exit code."""
+        process_supervisor.become_supervisor(self._on_signal)
         bus = None
         try:
             if not self._plane.own("up", host=self._host, port=self._port):
-                raise UsageError(f"another process keeps the broker already: {self._folder.holder()}")
+                raise UsageError(f"another process already runs the broker: {self._directory.holder()}")
             bus = await Bus.connect(self._plane.endpoint, source="up")
             await self._plane.serve(bus)
             missing = await self._ready(bus)
             if missing and not self._stop.is_set():
                 raise ControlPlaneUnreachable(
-                    f"these services do not answer: {', '.join(missing)}", hint=f"logs: {self._folder.logs}"
+                    f"these services did not respond: {', '.join(missing)}", hint=f"logs: {self._directory.logs}"
                 )
             self._up = True
-            self._note()
-            watch = asyncio.create_task(self._plane.watch(bus, self._note))
+            self._record_processes()
+            watch = asyncio.create_task(self._plane.watch(bus, self._record_processes))
             await self._stop.wait()
             watch.cancel()
         finally:
             if bus is not None:
                 with contextlib.suppress(ReknitError):
                     await bus.close()
-            await self._keeper.stop(5.0)
+            await self._supervisor.stop(5.0)
             self._plane.stop()
-            for name in (PID_FILE, self._folder.endpoint_file.name, PAGE_FILE):
-                (self._folder.path / name).unlink(missing_ok=True)
+            for name in (PID_FILE, self._directory.endpoint_file.name, DASHBOARD_PORT_FILE):
+                (self._directory.path / name).unlink(missing_ok=True)
             process_supervisor.sweep()
         return self._code
 
     async def _ready(self, bus: Bus) -> list[str]:
-        answers = asyncio.create_task(self._plane.all_answer(bus, READY - 5.0))
+        replies = asyncio.create_task(self._plane.wait_for_services(bus, _STARTUP_TIMEOUT - 5.0))
         stopped = asyncio.create_task(self._stop.wait())
-        await asyncio.wait({answers, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({replies, stopped}, return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
-        if answers.done():
-            return answers.result()
-        answers.cancel()
+        if replies.done():
+            return replies.result()
+        replies.cancel()
         return []
 
-    def _signalled(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         if self._stop.is_set():
-            self._keeper.kill()
+            self._supervisor.kill()
             self._plane.kill()
         self._code = 0 if number == signal.SIGTERM else 128 + number
         self._stop.set()
 
-    def _noticed(self, notice: process_supervisor.Notice) -> None:
+    def _on_process_change(self, notice: process_supervisor.Notice) -> None:
         if notice.what != "started":
             output.note(str(notice))
         elif self._up:
-            self._note()
+            self._record_processes()
 
-    def _note(self) -> None:
-        file = UpFile(supervisor=Mark.of(os.getpid(), "up"), children=(*self._plane.marks, *self._keeper.marks))
-        write_private(self._folder.path / PID_FILE, to_json(file, indent=2))
+    def _record_processes(self) -> None:
+        file = UpFile(supervisor=Mark.of(os.getpid(), "up"), children=(*self._plane.marks, *self._supervisor.marks))
+        write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
 
 
 def stop(home: Home, within: float) -> int:
-    """Stop the broker and the services, and kill any that run after ``within`` seconds. Return the exit code."""
-    folder = home.up
-    found = read_up(folder)
-    if found is None and not folder.controlled:
-        _clean(folder)
+    """Stop the broker and services of `reknit up`, and return the exit code.
+
+    Processes that are still running after ``within`` seconds are killed.
+    """
+    directory = home.up
+    found = read_up(directory)
+    if found is None and not directory.controlled:
+        _clean(directory)
         own = [job.name for job in home.jobs() if job.controlled]
-        more = f" ({', '.join(own)}: with a broker of their own; reknit stop --job NAME ends a job)" if own else ""
-        output.note(f"nothing to end: `reknit up` is not running here{more}")
+        more = (
+            f" (jobs with their own broker: {', '.join(own)}; stop them with `reknit stop --job NAME`)" if own else ""
+        )
+        output.note(f"nothing to stop: `reknit up` is not running on this machine{more}")
         return 0
     using = [job.name for job in home.jobs() if _uses(home, job.name)]
     if using:
         output.warn(
-            f"{', '.join(using)} still use{'s' if len(using) == 1 else ''} this broker: workers train on, "
-            "but no change of the world can be decided until `reknit up` runs again"
+            f"this broker is still used by {', '.join(using)}: training continues, but the membership cannot "
+            "change until `reknit up` runs again"
         )
     marks = [] if found is None else [found.supervisor, *found.children]
-    holder = _holder(folder)
+    holder = _holder(directory)
     if holder is not None:
         marks.insert(0, holder)
-    left = _end(marks, within)
-    _clean(folder)
+    left = _terminate(marks, within)
+    _clean(directory)
     if left:
-        raise ReknitError(f"could not be ended: {', '.join(f'{m.what} (pid {m.pid})' for m in left)}")
-    output.note("down: the broker and the services of `reknit up` have ended")
+        raise ReknitError(f"failed to stop {', '.join(f'{m.what} (pid {m.pid})' for m in left)}")
+    output.note("stopped the broker and the services of `reknit up`")
     return 0
 
 
 def _uses(home: Home, job: str) -> bool:
-    folder = home.job(job)
-    return broker_lookup.folder_of(home, folder) == home.up and bool(folder.claimed())
+    directory = home.job(job)
+    return broker_lookup.store_directory(home, directory) == home.up and bool(directory.claimed())
 
 
-def _holder(folder: ControlFolder) -> Mark | None:
-    """A supervisor that is only just coming up has not written its file yet, but holds the lock."""
-    if not folder.controlled:
+def _holder(directory: ControlDirectory) -> Mark | None:
+    """Identify the `reknit up` process from its lock file, which also works while the process is still starting."""
+    if not directory.controlled:
         return None
-    what, _, pid = folder.holder().partition(" ")
+    what, _, pid = directory.holder().partition(" ")
     return Mark.of(int(pid), what) if what == "up" and pid.isdigit() else None
 
 
-def _end(marks: list[Mark], within: float) -> list[Mark]:
-    """End the first one politely, it ends the others; what lives after that is killed. Returns what would not die."""
+def _terminate(marks: list[Mark], within: float) -> list[Mark]:
+    """Stop the processes of `reknit up`, and return those that could not be killed.
+
+    The first process in `marks` is the supervisor, which receives SIGTERM. After `within` seconds, all remaining
+    processes receive SIGKILL.
+    """
     for mark in marks[:1]:
         _signal(mark, signal.SIGTERM)
     _wait(marks, within)
@@ -241,6 +258,6 @@ def _wait(marks: list[Mark], within: float) -> list[Mark]:
     return left
 
 
-def _clean(folder: ControlFolder) -> None:
-    for name in (PID_FILE, folder.endpoint_file.name, PAGE_FILE):
-        (folder.path / name).unlink(missing_ok=True)
+def _clean(directory: ControlDirectory) -> None:
+    for name in (PID_FILE, directory.endpoint_file.name, DASHBOARD_PORT_FILE):
+        (directory.path / name).unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""How a launcher enters a job: it begins the run or joins it; two that start at once agree by compare-and-set."""
+"""Submits a new run of a job or joins the current one. Compare-and-set resolves concurrent submissions."""
 
 from __future__ import annotations
 
@@ -13,188 +13,208 @@ import msgspec
 from reknit.bus.bus import Bus
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, run_of_listed
-from reknit.checkpoint.lineage import Line, chosen, lines
+from reknit.checkpoint.lineage import Lineage, chosen, lines
 from reknit.checkpoint.local_cache import list_checkpoints
-from reknit.config.home import JobFolder
+from reknit.config.home import JobDirectory
 from reknit.events import JobFinished, JobScaled, JobSubmitted
 from reknit.run import lifecycle, resume
 from reknit.run.lifecycle import Begin, Join, JoiningNode, Late
 from reknit.run.resume import RunRecord
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StaleWorld, UsageError
 from reknit.runtime.formatting import counted
-from reknit.sampling.sample_order import course_of
+from reknit.sampling.sample_order import schedule_of
 from reknit.status.worker_counts import in_words
 
-from .job_reader import LIVES, answering, run_service
+from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
 from .preflight import checkpoint_dir_fault
 from .run_record import read_record, record_start
-from .run_spec import Order, check_torch_connections
+from .run_spec import LaunchSpec, check_torch_connections
 
-_AGAIN = 0.2
-_CERTAIN = 3.0  # seconds that launchers of an open run get to answer before it is given up
-_ANEW = "--resume never starts at step 0"
-_PATIENCE = 3.0  # seconds after which it is said that another launcher is waited for
+_RETRY_INTERVAL = 0.2
+_LIVENESS_TIMEOUT = 3.0  # Seconds that an unfinished run's launchers have to reply before the run is replaced.
+_FRESH_START_HINT = "add --resume never to start at step 0"
+_NOTICE_DELAY = 3.0  # Seconds of waiting for another launcher after which a notice is printed.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """The run that this launcher takes part in, and as which node; with `late` there is nothing left to do."""
+    """The run that this launcher belongs to, and its node name. `late` is set if the run has already finished."""
 
     spec: JobSubmitted
     node: str
     late: JobFinished | None = None
 
 
-async def enter(bus: Bus, order: Order, folder: JobFolder, claims: contextlib.ExitStack, screen: Screen) -> Entry:
-    """Begin or join the job; the node's name is held by `claims` from now on."""
-    began, said = time.monotonic(), False
-    comer = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
+async def enter(
+    bus: Bus, order: LaunchSpec, directory: JobDirectory, claims: contextlib.ExitStack, screen: Screen
+) -> Entry:
+    """Submit a new run of the job, or join the run that is in progress.
+
+    The file lock that reserves this node's name is added to the exit stack `claims`.
+    """
+    started, notified = time.monotonic(), False
+    joining = JoiningNode(order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous)
     while True:
-        life = await _life_on_the_log(bus, order.job, screen)
-        attended = not life.open or life.mode == "ring" or await _is_attended(bus, order, life)
-        others = await answering(bus, order.job, life.nodes) if life.open else set()
-        decision = await _decide(order, life, comer, others | folder.claimed(), attended=attended)
+        run_state = await _read_lifecycle(bus, order.job, screen)
+        attended = not run_state.open or run_state.mode == "ring" or await _is_attended(bus, order, run_state)
+        others = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
+        decision = await _decide(order, run_state, joining, others | directory.claimed(), attended=attended)
         if isinstance(decision, Late):
-            assert life.spec is not None
-            return Entry(life.spec, order.node, decision.end)
+            assert run_state.spec is not None
+            return Entry(run_state.spec, order.node, decision.end)
         node = order.node if isinstance(decision, Begin) else decision.node
-        if not claims.enter_context(folder.claim(node)):
-            # another launcher of this machine has that name, for a run that begins or ends just now
+        if not claims.enter_context(directory.claim(node)):
+            # Another local launcher holds this node name for a run that is starting or stopping.
             claims.close()
-            if not said and time.monotonic() - began > _PATIENCE:
-                screen.note(f"waiting for the launcher of node {node}: an earlier run of the job is just ending")
-                said = True
-            await asyncio.sleep(_AGAIN)
+            if not notified and time.monotonic() - started > _NOTICE_DELAY:
+                screen.note(f"waiting for the previous launcher of node {node} to exit")
+                notified = True
+            await asyncio.sleep(_RETRY_INTERVAL)
             continue
         if isinstance(decision, Join):
             if order.secured:
                 check_torch_connections(order.here, decision.spec)
-            warning = await asyncio.to_thread(_prepare_to_join, decision.spec, order.job, life)
-            told = await asyncio.to_thread(going_on, decision.spec, order.job) if decision.interrupted else ""
-            told += await _workers(bus, order.job, decision.scale, life.scaled) if told else ""
-            screen.note(told or f"node {node} joins job {order.job}", "yellow" if told else "")
+            warning = await asyncio.to_thread(_prepare_to_join, decision.spec, order.job, run_state)
+            notice = await asyncio.to_thread(resume_message, decision.spec, order.job) if decision.interrupted else ""
+            notice += await _workers(bus, order.job, decision.scale, run_state.scaled) if notice else ""
+            screen.note(notice or f"node {node} is joining job {order.job}", "yellow" if notice else "")
             if warning:
                 screen.note(warning, "yellow")
             return Entry(decision.spec, node)
-        if decision.gives_up and attended and await answering(bus, order.job, life.nodes, within=_CERTAIN):
-            claims.close()  # somebody was only slow: no run is given up while it is at work
+        if (
+            decision.gives_up
+            and attended
+            and await responding_nodes(bus, order.job, run_state.nodes, within=_LIVENESS_TIMEOUT)
+        ):
+            claims.close()  # A launcher was only slow to reply. Never replace an active run.
             continue
-        spec, told = await asyncio.to_thread(_submission, order, life, decision)
+        spec, notice = await asyncio.to_thread(_submission, order, run_state, decision)
         try:
             if decision.gives_up:
-                over = JobFinished(
-                    run=decision.gives_up, outcome="stopped", reason="another run was begun in its place"
-                )
+                over = JobFinished(run=decision.gives_up, outcome="stopped", reason="replaced by a new run")
                 await bus.publish(order.job, over, id=f"finished/{decision.gives_up}")
             await bus.publish(order.job, spec, id=spec.run, expect_last=decision.expect_last)
         except StaleWorld:
-            claims.close()  # another node submitted first: join it
+            claims.close()  # Another node submitted first, so join its run.
             continue
         await asyncio.to_thread(record_start, spec, order.job)
         screen.note(f"job {order.job}: {size(spec)}")
-        if told:
-            screen.note(told, "yellow")
+        if notice:
+            screen.note(notice, "yellow")
         return Entry(spec, node)
 
 
 async def _decide(
-    order: Order, life: lifecycle.RunLife, comer: JoiningNode, alive: set[str], *, attended: bool
+    order: LaunchSpec, run_state: lifecycle.RunState, joining: JoiningNode, alive: set[str], *, attended: bool
 ) -> Begin | Join | Late:
-    """Decide like ``lifecycle.come``, but replace an interrupted run if a later run was started on another machine."""
-    same_directory = life.spec is not None and life.spec.checkpoint_dir == order.spec.checkpoint_dir
-    interrupted = life.open and bool(life.parts) and not alive
-    if interrupted and same_directory and resume.is_outdated(life, await asyncio.to_thread(_record, order)):
-        return Begin(order.spec, life.seq, gives_up=life.run)
-    return lifecycle.come(order.job, life, comer, alive, attended=attended)
+    """Decide whether this node starts a new run, joins the current run, or has arrived after the run finished.
 
-
-async def _is_attended(bus: Bus, order: Order, life: lifecycle.RunLife) -> bool:
-    """Return True if a launcher takes part in the open run.
-
-    A launcher cannot reply just after it has submitted the run, or while it reconnects to a restarted broker. Unless
-    the event log shows that all other nodes have left, the request is therefore repeated for a few seconds.
+    An interrupted run is replaced with a new one if another machine has since started a later run of the job.
     """
-    others_left = bool(life.parts) and set(life.nodes) <= {order.node}
-    deadline = time.monotonic() + (0.0 if others_left else _CERTAIN)
-    while not await _lives(bus, order.job):
+    same_directory = run_state.spec is not None and run_state.spec.checkpoint_dir == order.spec.checkpoint_dir
+    interrupted = run_state.open and bool(run_state.parts) and not alive
+    if interrupted and same_directory and resume.is_outdated(run_state, await asyncio.to_thread(_record, order)):
+        return Begin(order.spec, run_state.seq, gives_up=run_state.run)
+    return lifecycle.decide_join(order.job, run_state, joining, alive, attended=attended)
+
+
+async def _is_attended(bus: Bus, order: LaunchSpec, run_state: lifecycle.RunState) -> bool:
+    """Return whether any `reknit run` process is still taking part in the job's unfinished run.
+
+    A launcher cannot reply just after it has submitted the run, or while it reconnects to a restarted broker. The
+    request is therefore repeated for a few seconds, unless the event log shows that all other nodes have left.
+    """
+    others_left = bool(run_state.parts) and set(run_state.nodes) <= {order.node}
+    deadline = time.monotonic() + (0.0 if others_left else _LIVENESS_TIMEOUT)
+    while not await _has_active_run(bus, order.job):
         if time.monotonic() >= deadline:
             return False
-        await asyncio.sleep(_AGAIN)
+        await asyncio.sleep(_RETRY_INTERVAL)
     return True
 
 
 async def _workers(bus: Bus, job: str, here: int, scaled: int) -> str:
-    """Say with how many workers an interrupted run goes on, if that is another number: the newest wish holds."""
+    """Scale a resumed run to `here` workers unless `here` is 0, and return a note about the worker count, if any."""
     if here:
         await bus.publish(job, JobScaled(workers=here))
-        return f"; with {in_words(here)}, as this command asks"
-    return f"; with {in_words(scaled)}, as `reknit scale` has asked" if scaled else ""
+        return f"; using {in_words(here)}, as this command requests"
+    return f"; using {in_words(scaled)}, as set by `reknit scale`" if scaled else ""
 
 
-async def _life_on_the_log(bus: Bus, job: str, screen: Screen) -> lifecycle.RunLife:
-    """Read what the log says of the job; if it knows nothing of a run that lives, wait until its nodes have said it."""
-    said = False
+async def _read_lifecycle(bus: Bus, job: str, screen: Screen) -> lifecycle.RunState:
+    """Read the state of the job's latest run from the event log.
+
+    If the broker has lost the events of an active run, wait until the run's nodes have published them again.
+    """
+    notified = False
     while True:
-        life = lifecycle.life_of(await bus.backlog(job=job, areas=["job", "node"]))
-        if life.phase != "new" or not await _lives(bus, job):
-            return life
-        if not said:
-            screen.note("the broker has lost the log of a run that lives: waiting until its nodes have put it back")
-            said = True
-        await asyncio.sleep(_AGAIN)
+        run_state = lifecycle.run_state_of(await bus.backlog(job=job, areas=["job", "node"]))
+        if run_state.phase != "new" or not await _has_active_run(bus, job):
+            return run_state
+        if not notified:
+            screen.note("the broker lost the event log of an active run; waiting for the run's nodes to republish it")
+            notified = True
+        await asyncio.sleep(_RETRY_INTERVAL)
 
 
-async def _lives(bus: Bus, job: str) -> bool:
-    """True if a launcher says that a run of the job goes on, whatever is on the log."""
+async def _has_active_run(bus: Bus, job: str) -> bool:
+    """Return True if a launcher reports an active run of the job, regardless of the event log."""
     try:
-        return bool(await bus.ask(run_service(job), LIVES))
+        return bool(await bus.ask(run_service(job), ACTIVE_RUN))
     except ControlPlaneUnreachable:
-        return True  # one is there, and slow
+        return True  # A launcher is subscribed, but did not reply in time.
 
 
-def going_on(spec: JobSubmitted, job: str) -> str:
-    """Say from where an interrupted run goes on."""
-    said = f"job {job} was interrupted: going on with its run {spec.run}"
+def resume_message(spec: JobSubmitted, job: str) -> str:
+    """Return a message that names the step from which an interrupted run resumes."""
+    message = f"job {job} was interrupted; resuming run {spec.run}"
     try:
         listed = list_checkpoints(spec.checkpoint_dir, job) if spec.checkpoint_dir else []
     except CheckpointError:
-        return said  # whoever restores says it, with the reason
+        return message  # The worker that restores the checkpoint reports the error.
     mine = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
     step = next((one.manifest.step for one in mine if one.manifest is not None), 0)
-    return f"{said} from step {step}" + (f"; {_ANEW}" if step else ", as it has no checkpoint")
+    return f"{message} from step {step}" + (f"; {_FRESH_START_HINT}" if step else ", because it has no checkpoint")
 
 
-def saving_here(spec: JobSubmitted, job: str) -> str:
-    """See that a node that joins can write to the run's folder of checkpoints, and return a warning (empty: none)."""
+def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
+    """Check that a joining node can write the run's checkpoints. Return a warning, or an empty string.
+
+    Raises:
+        UsageError: If the directory is not writable and the run saves checkpoints regularly.
+    """
     where = spec.checkpoint_dir
     fault = checkpoint_dir_fault(where, job) if where else ""
     if not fault:
         return ""
-    said = f"job {job} keeps its checkpoints in {where}, and this node cannot write there: {fault}"
+    message = f"this node cannot write to {where}, the checkpoint directory of job {job}: {fault}"
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.checkpoint_overhead or spec.keep_best:
-        raise UsageError(said, hint="mount here what the other nodes have there; all nodes must see the same folder")
-    return f"{said}; a polite stop will leave no last checkpoint"
+        raise UsageError(message, hint="mount the same directory at that path on all nodes")
+    return f"{message}; a graceful stop will not save a final checkpoint"
 
 
-def _prepare_to_join(spec: JobSubmitted, job: str, life: lifecycle.RunLife) -> str:
+def _prepare_to_join(spec: JobSubmitted, job: str, run_state: lifecycle.RunState) -> str:
     """Check the checkpoint directory of the run that this node joins. Return a warning, or an empty string."""
-    warning = saving_here(spec, job)
-    if not warning and not life.parts:  # The submitting launcher may have died before it wrote the record.
+    warning = check_shared_checkpoint_dir(spec, job)
+    if not warning and not run_state.parts:  # The submitting launcher may have died before it wrote the record.
         record_start(spec, job)
     return warning
 
 
-def _submission(order: Order, life: lifecycle.RunLife, decision: Begin) -> tuple[JobSubmitted, str]:
-    """Return the submission of a new run, and a line that says where it starts."""
-    previous = resume.previous_run(life, _record(order))
+def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: Begin) -> tuple[JobSubmitted, str]:
+    """Return the `JobSubmitted` event for a new run, and a message about the checkpoint that it resumes from."""
+    previous = resume.previous_run(run_state, _record(order))
     automatic = order.named and (decision.obeyed or not decision.spec.fresh)
-    spec, told = beginning(decision.spec, order.job, previous, automatic=automatic)
-    return _with_weights(spec), told
+    spec, notice = choose_starting_point(decision.spec, order.job, previous, automatic=automatic)
+    return _with_weights(spec), notice
 
 
-def _record(order: Order) -> RunRecord | None:
-    """Read the record of the job's latest run. A damaged record is an error only if the command depends on it."""
+def _record(order: LaunchSpec) -> RunRecord | None:
+    """Read the record of the job's latest run from `run.json`, or return None if there is none.
+
+    A damaged file raises an error only if it is needed to decide whether to resume.
+    """
     try:
         return read_record(order.spec, order.job)
     except CheckpointError:
@@ -203,21 +223,26 @@ def _record(order: Order) -> RunRecord | None:
         return None
 
 
-def beginning(
+def choose_starting_point(
     spec: JobSubmitted, job: str, last: RunRecord | None = None, *, automatic: bool = False
 ) -> tuple[JobSubmitted, str]:
-    """Choose the checkpoint lineage of a new run. Return its submission, and a line to print if there is one.
+    """Decide whether a new run starts from scratch or resumes from a checkpoint.
 
     Args:
+        spec: The `JobSubmitted` event of the new run.
+        job: The name of the job.
         last: The job's previous run.
-        automatic: Resume ``last`` if it is unfinished and has a checkpoint.
+        automatic: Whether to resume ``last`` if it is unfinished and has a checkpoint.
+
+    Returns:
+        The updated event, and a message for the user, which may be empty.
     """
     listed = [one for one in list_checkpoints(spec.checkpoint_dir, job) if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
     if not spec.resume:
         run = resume.run_to_resume(job, spec, last, {run_of_listed(one) for one in listed}) if automatic else ""
         if not run:
-            return spec, "" if spec.fresh else _passed_over(lines(manifests))
+            return spec, "" if spec.fresh else _unused_checkpoints_message(lines(manifests))
         assert last is not None
         if not any(manifest.run == run for manifest in manifests):
             raise CheckpointError(
@@ -226,56 +251,59 @@ def beginning(
             )
         before = chosen(job, manifests, run)
         assert before is not None
-        said = f"the run before was not completed: it goes on from {before}, checkpoint {before.newest.checkpoint}"
-        return _after(spec, before, last), f"{said}; {_ANEW}"
+        message = f"the previous run did not complete; resuming from {before}, checkpoint {before.latest.checkpoint}"
+        return _with_lineage(spec, before, last), f"{message}; {_FRESH_START_HINT}"
     line = chosen(job, manifests, spec.resume_run)
-    skipped = "".join(f"; cannot be read: {one.problem}" for one in listed if one.manifest is None)
+    skipped = "".join(f"; skipped an unreadable checkpoint: {one.problem}" for one in listed if one.manifest is None)
     if line is None and not skipped:
         raise UsageError(
             f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
             hint="remove --resume; with --job, the same command resumes an unfinished run if there is one",
         )
-    if line is None:  # one is there that cannot be read: the workers refuse to begin, and say why
+    if line is None:  # Only unreadable checkpoints exist. The workers will fail and report the cause.
         return spec, ""
-    said = f"it goes on from {line}, checkpoint {line.newest.checkpoint}{skipped}"
-    terms = line.newest.terms
-    if terms is not None and line.newest.step >= course_of(terms).steps:
-        said += f"; its {terms.epochs} epochs are done: there is more to train only if the script asks for more"
-    if line.newest.workers:
-        said += f"; taken by {in_words(line.newest.workers)}, now {size(spec)}"
-    return _after(spec, line, last), said
+    message = f"resuming from {line}, checkpoint {line.latest.checkpoint}{skipped}"
+    terms = line.latest.terms
+    if terms is not None and line.latest.step >= schedule_of(terms).steps:
+        message += f"; all {terms.epochs} epochs are complete, so training continues only if the script requests more"
+    if line.latest.workers:
+        message += f"; saved with {in_words(line.latest.workers)}, resuming with {size(spec)}"
+    return _with_lineage(spec, line, last), message
 
 
 def _with_weights(spec: JobSubmitted) -> JobSubmitted:
-    """The submission, with the hash of the weights that the run begins with; what goes on has its own."""
+    """Add the hash of the `--init-from` weights to a `JobSubmitted` event. A resumed run ignores `--init-from`."""
     if not spec.init_from or spec.resume:
         return msgspec.structs.replace(spec, init_from="")
     found = weight_files(spec.init_from)
     return msgspec.structs.replace(spec, init_from=str(found.path), init_digest=found.digest())
 
 
-def _after(spec: JobSubmitted, line: Line, last: RunRecord | None) -> JobSubmitted:
-    """The submission, with the line that it goes on with; the first run's checkpoints may be deleted by now."""
+def _with_lineage(spec: JobSubmitted, line: Lineage, last: RunRecord | None) -> JobSubmitted:
+    """Return a copy of a `JobSubmitted` event that resumes from the latest checkpoint of the run `line.run`.
+
+    The ID of the original run is taken from `last` if possible, because that run's checkpoints may have been deleted.
+    """
     known = (last.first_run or last.run) if last is not None and line.runs.intersection(last.runs) else ""
     return msgspec.structs.replace(spec, resume=True, resume_run=line.run, first_run=known or min(line.runs))
 
 
-def _passed_over(standing: Sequence[Line]) -> str:
-    """Say from where a run that begins anew could have gone on."""
-    if not standing:
+def _unused_checkpoints_message(lineages: Sequence[Lineage]) -> str:
+    """Return a message that lists the checkpoints from which a new run could have resumed; empty if there are none."""
+    if not lineages:
         return ""
-    if len(standing) == 1:
-        step = standing[0].newest.step
-        return f"it begins at step 0; with --resume latest it would go on from the checkpoint of step {step}"
-    known = "; ".join(str(line) for line in standing)
-    return f"it begins at step 0; with --resume RUN it would go on from an earlier run: {known}"
+    if len(lineages) == 1:
+        step = lineages[0].latest.step
+        return f"starting at step 0; add --resume latest to resume from the checkpoint at step {step}"
+    known = "; ".join(str(line) for line in lineages)
+    return f"starting at step 0; add --resume RUN to resume an earlier run: {known}"
 
 
 def size(spec: JobSubmitted) -> str:
-    """How many workers a job has, and how many of them are spares, in words."""
+    """Describe the number of workers and spares of a job, for example `2 workers and 1 spare`."""
     least, most = spec.min_nodes * spec.nproc_per_node, spec.max_nodes * spec.nproc_per_node
     active = min(most, spec.slots) if spec.slots else most
-    said = ("" if least >= active else f"{least} to ") + in_words(active, most + spec.spares - active)
+    text = ("" if least >= active else f"{least} to ") + in_words(active, most + spec.spares - active)
     if active < most:
-        said += f": a step has {counted(spec.slots, 'slot')}"
-    return said
+        text += f" (limited by {counted(spec.slots, 'slot')} per step)"
+    return text

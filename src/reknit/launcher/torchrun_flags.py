@@ -1,4 +1,7 @@
-"""Interprets torchrun's flags with torchrun's precedence. All functions are pure. See docs/torchrun-flags.md."""
+"""Interprets torchrun's flags with torchrun's precedence. All functions are pure.
+
+See docs/reference/torchrun-flags.md.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ _TORCHRUN_FLAGS = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rendezvous:
-    """The address at which the nodes of a job meet."""
+    """The address and options of the rendezvous through which the nodes of a job find each other."""
 
     host: str
     port: int
@@ -53,7 +56,7 @@ class Rendezvous:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Interpretation:
-    """What torchrun's flags mean for one ``reknit run`` command."""
+    """The job name, rendezvous address and rank options that result from the torchrun flags of ``reknit run``."""
 
     job: str  # The job name from --job or --rdzv-id; empty if neither applies.
     mode: Mode
@@ -65,7 +68,7 @@ class Interpretation:
 
 
 def full_name(typed: str) -> str:
-    """Return the name of a flag. Like torchrun, accept underscores and unambiguous prefixes such as ``--nnode``."""
+    """Expand an abbreviated flag such as ``nnode`` to its full name. Like torchrun, also accept underscores."""
     name = typed.replace("_", "-")
     matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
     is_exact = len(name) == 1 or name.replace("-", "_") in NAMES
@@ -73,7 +76,10 @@ def full_name(typed: str) -> str:
 
 
 def name_from(text: str, suffix: str = "") -> str:
-    """Derive a valid job name from any text. Without a suffix, different texts give different names."""
+    """Convert arbitrary text to a valid job name. If the text must be altered, a hash is appended to keep it unique.
+
+    If `suffix` is given, it is always appended, in place of the hash.
+    """
     name = re.sub(r"[^A-Za-z0-9_-]", "-", text).lstrip("-_")
     if not suffix and name == text and 0 < len(name) <= MAX_NAME:
         return name
@@ -82,7 +88,10 @@ def name_from(text: str, suffix: str = "") -> str:
 
 
 def interpret(settings: Settings, *, unique_id: str) -> Interpretation:
-    """Interpret the settings. ``unique_id`` is the run ID in the cases where torchrun generates one."""
+    """Derive the job name, rendezvous address and rank options from the torchrun flags in `settings`.
+
+    ``unique_id`` is used as ``TORCHELASTIC_RUN_ID`` in the cases where torchrun would generate a random ID.
+    """
     flags = settings.torchrun
     no_python, module = flags.no_python and not flags.run_path, flags.module and not flags.run_path
     if no_python and module:
@@ -155,18 +164,18 @@ def _address(settings: Settings) -> tuple[str, int] | None:
 
 
 def parse_endpoint(endpoint: str) -> tuple[str, int]:
-    """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``."""
+    """Parse a value of ``--rdzv-endpoint`` (``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``) into a host and a port."""
     match = re.fullmatch(r"(?:\[([\w.:]+)\]|([\w.:-]+?))(?::(\d{1,5}))?", endpoint.strip())
     if match is None or int(match[3] or 0) > 65535 or (":" in (match[2] or "") and not match[3]):
         raise UsageError(
             f"invalid --rdzv-endpoint {endpoint.rpartition('@')[2]!r}: expected HOST or HOST:PORT",
-            hint="to use a NATS broker that is already running, give its address with --nats",
+            hint="to use a NATS broker that is already running, pass its address to --nats",
         )
     return match[1] or match[2], int(match[3] or _DEFAULT_PORT)
 
 
 def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
-    """Return the supported options of ``--rdzv-conf``, and the keys of all others."""
+    """Parse ``--rdzv-conf`` into a dict of the supported options and a list of the unsupported keys."""
     options, unknown = {}, []
     for item in split_list(text):
         key, value = (part.strip() for part in item.split("=", 1))
@@ -186,7 +195,7 @@ def _parse_streams(text: str) -> dict[int, int]:
 
 
 def _parse_filters(text: str) -> tuple[str, ...]:
-    """Split a list at commas. Two commas stand for a literal comma."""
+    """Split a comma-separated list of log filters. A double comma stands for a literal comma."""
     return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")) if text else ()
 
 

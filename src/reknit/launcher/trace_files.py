@@ -8,13 +8,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from reknit.config.home import JobFolder
+from reknit.config.home import JobDirectory
 from reknit.runtime.errors import MALFORMED
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """One span; times in nanoseconds since the epoch, each by its process's clock."""
+    """One trace span. Times are in nanoseconds since the Unix epoch, on the clock of the span's process."""
 
     trace: str
     span: str
@@ -25,14 +25,14 @@ class Span:
     end: int
     attributes: dict[str, Any]
     status: str
-    reason: str = ""  # what went wrong, of a span whose status is `error`
+    reason: str = ""  # The error message, if the status is `error`.
 
 
-def read_spans(folders: Iterable[Path], job: JobFolder) -> list[Span]:
-    """The spans of a job: all of its own folder, and those of the shared services that belong to it."""
+def read_spans(directories: Iterable[Path], job: JobDirectory) -> list[Span]:
+    """Return all spans in the job's trace directory, and the spans of shared services that belong to the job."""
     own: list[Span] = []
     shared: list[Span] = []
-    for path in folders:
+    for path in directories:
         for file in sorted(path.glob("*.jsonl")):
             (own if path == job.traces else shared).extend(_read(file))
     ids = {span.trace for span in own}
@@ -64,34 +64,37 @@ def _read(file: Path) -> list[Span]:
                 )
             )
         except MALFORMED:
-            continue  # the last line of a process that was killed may be torn
+            continue  # A killed process can leave an incomplete last line.
     return spans
 
 
-def newest(spans: list[Span], count: int, *, every: bool = False) -> list[list[Span]]:
-    """The newest traces, the newest last; in each the spans by their start, parents before children."""
+def latest_traces(spans: list[Span], count: int, *, every: bool = False) -> list[list[Span]]:
+    """Return the latest `count` traces, oldest first, each sorted by start time with parents before children.
+
+    Traces of successful checkpoints are omitted unless `every` is set.
+    """
     traces: dict[str, list[Span]] = {}
     for span in spans:
         traces.setdefault(span.trace, []).append(span)
-    groups = [group for group in traces.values() if every or _is_news(group)]
+    groups = [group for group in traces.values() if every or _is_notable(group)]
     ordered = sorted(groups, key=lambda group: min(span.start for span in group))
     return [sorted(group, key=lambda s: (s.start, bool(s.parent), -s.end)) for group in ordered[-count:]]
 
 
-def newest_death(spans: list[Span]) -> list[list[Span]]:
-    """The trace of the newest death and the one after it, in which its place is taken; without a death the newest."""
-    groups = newest(spans, len(spans))
-    deaths = [number for number, group in enumerate(groups) if any(span.name == "worker.died" for span in group)]
-    return groups[deaths[-1] :][:2] if deaths else groups[-1:]
+def latest_failure_traces(spans: list[Span]) -> list[list[Span]]:
+    """Return the traces of the latest worker failure and of its replacement, or the latest trace if none failed."""
+    groups = latest_traces(spans, len(spans))
+    failures = [number for number, group in enumerate(groups) if any(span.name == "worker.died" for span in group)]
+    return groups[failures[-1] :][:2] if failures else groups[-1:]
 
 
-def _is_news(group: list[Span]) -> bool:
-    """True for all but a checkpoint that went well: there may be one a minute."""
+def _is_notable(group: list[Span]) -> bool:
+    """Return False for the trace of a successful checkpoint, because those are frequent and routine."""
     return any(span.status == "error" or not span.name.startswith("checkpoint.") for span in group)
 
 
 def depth_of(spans: list[Span]) -> dict[str, int]:
-    """Span id -> how many of its ancestors are in the trace."""
+    """Return the number of ancestors of each span within the trace, by span ID."""
     parents = {span.span: span.parent for span in spans}
     depths = {}
     for span in spans:

@@ -1,4 +1,4 @@
-"""The user's script: found and read before anything is started."""
+"""Locates the user's script and checks its syntax before any process is started."""
 
 from __future__ import annotations
 
@@ -17,37 +17,37 @@ from reknit.runtime.errors import UsageError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Script:
-    """What the workers run."""
+    """The script, module or program that the workers run."""
 
-    path: Path  # absolute path of the file
-    module: str  # its name if it was given as `-m name`, else empty
-    args: tuple[str, ...]  # what the user typed after it, untouched
+    path: Path  # Absolute path of the file.
+    module: str  # The module name if it was given with `-m`; otherwise empty.
+    args: tuple[str, ...]  # The script's arguments, unchanged.
     typed: str  # The script as the user typed it, which becomes sys.argv[0].
 
     @property
     def name(self) -> str:
-        """What tells one script from another on all nodes, wherever it lies there."""
+        """The module or file name, which identifies the script even if its path differs between nodes."""
         return self.module or self.path.name
 
     @property
     def stem(self) -> str:
-        """Short name for the job."""
+        """The script's short name, from which the default job name is derived."""
         return self.module.rpartition(".")[2] or self.path.stem
 
     @property
     def target(self) -> str:
-        """The script in the job's submission: the module's name or the absolute path."""
+        """The module name or absolute path of the script, as recorded in the `JobSubmitted` event."""
         return self.module or str(self.path)
 
 
 def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = False) -> Script:
-    """Locate the script and check that it can be started, without running any of it."""
+    """Locate the training script and check that it exists and compiles, without running it."""
     if no_python:
         program = shutil.which(script)
         if program is None:
             raise UsageError(
                 f"the program {script!r} does not exist or is not executable",
-                hint="with --no-python, give a program on PATH or a path such as ./train.sh",
+                hint="with --no-python, pass a program on PATH or a path such as ./train.sh",
             )
         return Script(Path(program).absolute(), "", args, script)
     if os.environ.get("PYTHON_EXEC"):  # Another interpreter has its own modules and syntax.
@@ -62,7 +62,7 @@ def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = 
         if importlib.machinery.PathFinder.find_spec("__main__", [str(path.absolute())]) is None:
             raise UsageError(
                 f"the script {script!r} is a directory without __main__.py",
-                hint="give a Python file, or a module with -m",
+                hint="pass a Python file, or a module name with -m",
             )
     elif path.is_file() and path.suffix != ".pyc" and not zipfile.is_zipfile(path):
         _check_syntax(script, path)
@@ -73,7 +73,7 @@ def _check_syntax(script: str, path: Path) -> None:
     try:
         source = path.read_bytes()
     except OSError as error:
-        raise UsageError(f"the script {script!r} cannot be read: {error.strerror or error}") from error
+        raise UsageError(f"failed to read the script {script!r}: {error.strerror or error}") from error
     try:
         compile(source, str(path), "exec", dont_inherit=True)
     except (SyntaxError, ValueError) as error:

@@ -1,1 +1,1 @@
-"""Leased shards: what is to do, who has what, what is done; folded from the log. Pure."""
+"""The state of leased work items (shards), derived from the event log. This package performs no I/O."""

@@ -1,4 +1,4 @@
-"""How far leases are, as plain values and in words: for `reknit status`, the page and a run's last lines. Pure."""
+"""Summarizes the progress of leased work items for `reknit status`, the dashboard and a run's final summary."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .state import Leases
 
 
 def progress_of(known: Leases) -> list[dict[str, Any]]:
-    """Return for each lease: how many shards it has, and how many are done, held, free and set aside."""
+    """Return how many work items (shards) of each lease are completed, in progress, unassigned or failed."""
     return [
         {
             "lease": name,
@@ -18,34 +18,40 @@ def progress_of(known: Leases) -> list[dict[str, Any]]:
             "done": ranges.size(lease.done),
             "held": sum(ranges.size(held.shards) for held in lease.held),
             "free": sum(ranges.size(part) for part in (lease.again, lease.todo, lease.later)),
-            "set_aside": ranges.size(lease.set_aside),
-            "workers": len({held.holder for held in lease.held} | lease.asked.keys()),
+            "failed_shards": ranges.size(lease.failed_shards),
+            "workers": len({held.holder for held in lease.held} | lease.requests.keys()),
             "late": lease.late,
         }
-        for name, lease in known.here.items()
+        for name, lease in known.current_leases.items()
     ]
 
 
-def goes_on(before: Leases, now: Leases) -> str:
-    """Say that a lease was opened of which a run before has done a part; "" if none was."""
+def describe_resumed(before: Leases, now: Leases) -> str:
+    """Return a message about each newly opened set of work items that an earlier run has partly completed, if any."""
     opened = [
-        f"lease {one['lease']} goes on: {one['done']:,} of {one['shards']:,} shards were done by a run before"
-        for one in progress_of(now)
-        if one["done"] and one["lease"] not in before.here
+        f"resuming lease {entry['lease']}: an earlier run completed {entry['done']:,} of {entry['shards']:,} shards"
+        for entry in progress_of(now)
+        if entry["done"] and entry["lease"] not in before.current_leases
     ]
     return f"{'; '.join(opened)}; --resume never processes all shards again" if opened else ""
 
 
-def in_short(told: Sequence[dict[str, Any]]) -> list[str]:
-    """Return how far each lease is that is not done."""
-    return [f"{one['lease']} {one['done']}/{one['shards']}" for one in told if one["done"] < one["shards"]]
-
-
-def in_words(told: Sequence[dict[str, Any]]) -> list[str]:
-    """Return a line for each lease."""
+def short_summaries(progress: Sequence[dict[str, Any]]) -> list[str]:
+    """Return a short string such as ``name 3/10`` for each lease that still has unfinished work items."""
     return [
-        f"{one['lease']}: {one['done']:,} of {one['shards']:,} shards done"
-        + (f", {one['held']:,} held by {one['workers']} workers" if one["held"] else "")
-        + (f", {one['set_aside']:,} set aside: reknit shards show {one['lease']}" if one["set_aside"] else "")
-        for one in told
+        f"{entry['lease']} {entry['done']}/{entry['shards']}" for entry in progress if entry["done"] < entry["shards"]
+    ]
+
+
+def summary_lines(progress: Sequence[dict[str, Any]]) -> list[str]:
+    """Return one line for each lease with the numbers of its completed, in-progress and failed work items."""
+    return [
+        f"{entry['lease']}: {entry['done']:,} of {entry['shards']:,} shards done"
+        + (f", {entry['held']:,} held by {entry['workers']} workers" if entry["held"] else "")
+        + (
+            f", {entry['failed_shards']:,} failed (see reknit shards show {entry['lease']})"
+            if entry["failed_shards"]
+            else ""
+        )
+        for entry in progress
     ]

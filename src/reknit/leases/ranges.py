@@ -1,6 +1,7 @@
-"""Sets of shard numbers as ranges: of a million shards that are mostly done in order a handful is left to keep.
+"""Sets of shard numbers, stored as ranges. Shards mostly complete in order, so a few ranges describe millions.
 
-All functions take and return spans in their one form: `((first, end), …)`, ascending, none empty, no two that touch.
+All functions take and return normalized spans: `((first, end), ...)` in ascending order, with exclusive ends and
+without empty or adjacent ranges.
 """
 
 from __future__ import annotations
@@ -13,29 +14,29 @@ from reknit.events import Spans
 
 
 def of(numbers: Iterable[int]) -> Spans:
-    """Return the set of these numbers."""
+    """Convert a collection of integers to a sorted tuple of half-open ``(first, end)`` ranges."""
     return union(*(((number, number + 1),) for number in numbers))
 
 
 def size(spans: Spans) -> int:
-    """Return how many numbers it holds."""
+    """Return how many integers a tuple of half-open ranges contains."""
     return sum(end - first for first, end in spans)
 
 
-def holds(spans: Spans, number: int) -> bool:
-    """Return whether a number is in it."""
+def contains(spans: Spans, number: int) -> bool:
+    """Return whether a sorted tuple of half-open ranges contains an integer."""
     place = bisect.bisect_right(spans, (number, sys.maxsize)) - 1
     return place >= 0 and number < spans[place][1]
 
 
 def numbers(spans: Spans) -> Iterator[int]:
-    """Yield them in ascending order."""
+    """Yield the integers in a sorted tuple of half-open ranges, in ascending order."""
     for first, end in spans:
         yield from range(first, end)
 
 
 def union(*sets: Spans) -> Spans:
-    """Return what is in any of them; also brings ranges of any other form into the one form."""
+    """Return the union of several sets of integer ranges. The input ranges may overlap and be in any order."""
     merged: list[tuple[int, int]] = []
     for first, end in sorted(span for spans in sets for span in spans if span[0] < span[1]):
         if merged and first <= merged[-1][1]:
@@ -45,8 +46,8 @@ def union(*sets: Spans) -> Spans:
     return tuple(merged)
 
 
-def meet(one: Spans, other: Spans) -> Spans:
-    """Return what is in both."""
+def intersection(one: Spans, other: Spans) -> Spans:
+    """Return the intersection of two sets of integer ranges."""
     found, i, j = [], 0, 0
     while i < len(one) and j < len(other):
         first, end = max(one[i][0], other[j][0]), min(one[i][1], other[j][1])
@@ -60,7 +61,7 @@ def meet(one: Spans, other: Spans) -> Spans:
 
 
 def minus(one: Spans, other: Spans) -> Spans:
-    """Return what is in the first alone."""
+    """Return the ranges of integers that are in `one` but not in `other`."""
     left, j = [], 0
     for begin, end in one:
         first = begin
@@ -78,7 +79,7 @@ def minus(one: Spans, other: Spans) -> Spans:
 
 
 def take(spans: Spans, count: int) -> Spans:
-    """Return the first `count` of them."""
+    """Return the ranges that cover the lowest `count` integers in `spans`."""
     taken = []
     for first, end in spans:
         if count <= 0:

@@ -1,6 +1,6 @@
-"""The state of a job's leases, derived from the event log with `leases = see(leases, event)`. All functions are pure.
+"""Tracks which worker processes which work item (shard), based on the event log. All functions are pure.
 
-Each shard of a `Lease` is always in exactly one of `again`, `todo`, `later`, `held`, `done` and `set_aside`.
+Each shard of a `Lease` is always in exactly one of `again`, `todo`, `later`, `held`, `done` and `failed_shards`.
 
 Leases have no timeout, because agents report the failures of their workers. The shards of a worker that has certainly
 exited are released immediately. If the worker may still be alive, for example because its node is unreachable, its
@@ -22,7 +22,7 @@ from reknit.events import (
     JobSubmitted,
     LeaseGranted,
     Logged,
-    ResultsGiven,
+    ResultsPublished,
     ShardResult,
     ShardsReported,
     ShardsRequeued,
@@ -41,81 +41,86 @@ from reknit.runtime.errors import StateError
 from . import ranges
 
 AREAS = ("job", "node", "worker", "world", "lease", "work")
-"""Areas of the log that this needs."""
+"""The event categories that must be read from the event log to track leased work items."""
 _CRASHES = frozenset({-4, -6, -7, -8, -11})
-"""Exit codes of processes that a signal ended for what they did themselves: ILL, ABRT, BUS, FPE, SEGV."""
+"""Exit codes of processes that crashed with SIGILL, SIGABRT, SIGBUS, SIGFPE or SIGSEGV."""
 READ = (*AREAS, "results")
-"""Areas of the log that this needs."""
+"""The event categories that must be read from the event log to collect the results of leased work items."""
 Holder = tuple[str, int]
-"""A worker process: its id, and the incarnation that it began with."""
+"""A worker process, identified by its ID and its initial incarnation."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Held:
-    """Shards that a worker was given together, and has neither done nor given back."""
+    """Work items (shards) that were assigned to a worker, which has not yet completed or returned them."""
 
     holder: Holder
     token: int
     shards: Spans
-    lapsed: bool = False  # its holder stands still, or is out of sight: its own until somebody else wants them
+    lapsed: bool = False  # Whether the holder is frozen or unreachable, so that the shards may be granted to others.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lease:
-    """The state of one lease. Shards are granted in this order: `again`, `todo`, lapsed shards, `later`."""
+    """A named queue of work items (shards) that are distributed among workers, with the status of each item.
 
-    opened: WorkerLeasing  # as the first worker of the run opened it
-    again: Spans = ()  # given back, or left by a worker that died
-    todo: Spans = ()  # nobody had them yet
-    later: Spans = ()  # they failed
+    Shards are assigned in this order: returned shards (`again`), new shards (`todo`), shards of unresponsive workers,
+    and failed shards that are retried (`later`).
+    """
+
+    opened: WorkerLeasing  # The event with which the run's first worker opened the lease.
+    again: Spans = ()  # Shards that were returned, or released when their worker died.
+    todo: Spans = ()  # Shards that have never been granted.
+    later: Spans = ()  # Shards that failed and will be retried.
     held: tuple[Held, ...] = ()
     done: Spans = ()
-    set_aside: Spans = ()  # they failed too often
-    asked: Mapping[Holder, int] = dataclasses.field(default_factory=dict)  # who waits for how many, in their order
-    ahead: frozenset[Holder] = frozenset()  # who asks before it needs more: it takes what others leave at any time
-    refused: Mapping[Holder, str] = dataclasses.field(default_factory=dict)  # who means another lease by that name
-    failures: Mapping[int, tuple[str, ...]] = dataclasses.field(default_factory=dict)  # why, of those not done
-    late: int = 0  # acknowledgements that came too late, or twice, and did not count
-    moved: bool = False  # a shard was done in this run
+    failed_shards: Spans = ()  # Shards that failed too often and are not retried.
+    requests: Mapping[Holder, int] = dataclasses.field(default_factory=dict)  # Pending request sizes, in request order.
+    ahead: frozenset[Holder] = frozenset()  # Workers that prefetch, and thus accept returned shards at any time.
+    refused: Mapping[Holder, str] = dataclasses.field(default_factory=dict)  # Workers whose lease arguments differ.
+    # Errors of each unfinished shard.
+    failures: Mapping[int, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    late: int = 0  # Number of acknowledgments that were ignored as late or duplicate.
+    moved: bool = False  # Whether a shard has been completed in this run.
 
     @property
     def total(self) -> int:
-        """All its shards."""
+        """The total number of work items (shards) to process, over all epochs."""
         return self.opened.shards * self.opened.epochs
 
     @property
     def free(self) -> tuple[Spans, ...]:
-        """What can be given out, the first first."""
+        """The work items (shards) that can be assigned to a worker now, as sets of ranges in order of priority."""
         return self.again, self.todo, *(held.shards for held in self.held if held.lapsed), self.later
 
     @property
     def over(self) -> bool:
-        """True if nothing is left to do."""
-        return ranges.size(self.done) + ranges.size(self.set_aside) == self.total
+        """Whether every work item (shard) has been completed or has failed permanently."""
+        return ranges.size(self.done) + ranges.size(self.failed_shards) == self.total
 
 
 def _new_lease(opened: WorkerLeasing) -> Lease:
-    """Return a lease of which nothing is done yet."""
+    """Create a queue of work items (shards) in which none has been assigned to a worker yet."""
     return Lease(opened, todo=ranges.union(((0, opened.shards * opened.epochs),)))
 
 
 def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
-    """Say in what a worker's lease is not the one that was opened under its name; "" if it is."""
-    for name, what in (("items", "items"), ("size", "items a shard"), ("epochs", "epochs"), ("shards", "shards")):
+    """Describe how a worker's work items differ from those already registered under that name; empty if equal."""
+    for name, what in (("items", "items"), ("size", "items per shard"), ("epochs", "epochs"), ("shards", "shards")):
         if getattr(opened, name) != getattr(other, name):
-            return f"{getattr(opened, name)} {what} there, {getattr(other, name)} here"
+            return f"the lease has {getattr(opened, name)} {what}, but this worker has {getattr(other, name)}"
     if opened.source and other.source and opened.source != other.source:
-        return "other items there than here, or in another order"
+        return "this worker has different items or a different item order"
     return ""
 
 
 def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
-    """Take in the answer to one worker; what is not free any more it does not get, nor anything once it has left."""
+    """Record that work items were assigned to a worker, unless they are already taken or the worker has left."""
     holder = grant.worker, grant.incarnation
-    if holder not in lease.asked and holder not in lease.ahead:
+    if holder not in lease.requests and holder not in lease.ahead:
         return lease
-    lease = dataclasses.replace(lease, asked=_without(lease.asked, holder))
-    taken = ranges.meet(grant.shards, ranges.union(*lease.free))
+    lease = dataclasses.replace(lease, requests=_without(lease.requests, holder))
+    taken = ranges.intersection(grant.shards, ranges.union(*lease.free))
     if not taken:
         return lease
     others = (dataclasses.replace(h, shards=ranges.minus(h.shards, taken)) if h.lapsed else h for h in lease.held)
@@ -129,146 +134,158 @@ def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
 
 
 def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
-    """Take in a worker's word; it counts for what it holds by the tokens that it names, and for nothing else."""
+    """Record the work items that a worker has completed, returned or failed, and its request for more.
+
+    Items that are no longer assigned to the worker under the reported fencing token are ignored.
+    """
     holder = event.worker, event.incarnation
-    lease = _mark_lapsed(lease, lambda other: other == holder, lapsed=False)  # it is there
+    # The report shows that the worker is alive.
+    lease = _mark_lapsed(lease, lambda other: other == holder, lapsed=False)
     for part in event.done:
-        lease, believed = _let_go(lease, holder, part.token, part.shards)
-        failures = {n: why for n, why in lease.failures.items() if not ranges.holds(believed, n)}
-        late = lease.late + ranges.size(part.shards) - ranges.size(believed)
-        done, moved = ranges.union(lease.done, believed), lease.moved or bool(believed)
+        lease, accepted = _release(lease, holder, part.token, part.shards)
+        failures = {n: why for n, why in lease.failures.items() if not ranges.contains(accepted, n)}
+        late = lease.late + ranges.size(part.shards) - ranges.size(accepted)
+        done, moved = ranges.union(lease.done, accepted), lease.moved or bool(accepted)
         lease = dataclasses.replace(lease, done=done, failures=failures, late=late, moved=moved)
     for part in event.returned:
-        lease, believed = _let_go(lease, holder, part.token, part.shards)
-        lease = _put_back(lease, believed)
+        lease, accepted = _release(lease, holder, part.token, part.shards)
+        lease = _put_back(lease, accepted)
     for failed in event.failed:
-        lease, believed = _let_go(lease, holder, failed.token, ((failed.number, failed.number + 1),))
-        if believed:
-            lease = _count_failure(_put_back(lease, believed), failed.number, failed.reason)
+        lease, accepted = _release(lease, holder, failed.token, ((failed.number, failed.number + 1),))
+        if accepted:
+            lease = _count_failure(_put_back(lease, accepted), failed.number, failed.reason)
     if event.returned:
         lease = dataclasses.replace(lease, ahead=lease.ahead - {holder})
-    if not event.want:  # what it has asked for before it still waits for
+    if not event.want:  # Any earlier request remains pending.
         return lease
     ahead = lease.ahead | {holder} if event.want > 1 else lease.ahead - {holder}
-    return dataclasses.replace(lease, asked={**_without(lease.asked, holder), holder: event.want}, ahead=ahead)
+    return dataclasses.replace(lease, requests={**_without(lease.requests, holder), holder: event.want}, ahead=ahead)
 
 
-def _let_go(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
-    """Take shards from who holds them by this token; also returns which these are."""
+def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
+    """Remove work items from a worker's assignment, and return the updated lease and the removed items.
+
+    Only items that the worker received under the fencing token `token` are removed.
+    """
     for i, held in enumerate(lease.held):
         if (held.holder, held.token) == (holder, token):
-            left, believed = ranges.minus(held.shards, shards), ranges.meet(held.shards, shards)
+            left, accepted = ranges.minus(held.shards, shards), ranges.intersection(held.shards, shards)
             rest = (dataclasses.replace(held, shards=left),) if left else ()
-            return dataclasses.replace(lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])), believed
+            return dataclasses.replace(lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])), accepted
     return lease, ()
 
 
 def _put_back(lease: Lease, shards: Spans) -> Lease:
-    """Give shards out again, before all others."""
-    return _sorted_out(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
+    """Return work items (shards) to the front of the queue, so that they are assigned to another worker next."""
+    return _defer_failed(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
 
 
 def _count_failure(lease: Lease, number: int, why: str) -> Lease:
-    """Count a failure of a shard that is not done; who has it meanwhile may go on with it."""
-    if ranges.holds(lease.done, number):
+    """Record a failed attempt to process a work item (shard). A worker that is processing it keeps it."""
+    if ranges.contains(lease.done, number):
         return lease
-    return _sorted_out(
+    return _defer_failed(
         dataclasses.replace(lease, failures={**lease.failures, number: (*lease.failures.get(number, ()), why)})
     )
 
 
-def _sorted_out(lease: Lease) -> Lease:
-    """Let shards that failed wait until all others are given out, and set aside those that failed too often."""
-    failed = ranges.meet(ranges.of(lease.failures), ranges.union(lease.again, lease.todo, lease.later))
+def _defer_failed(lease: Lease) -> Lease:
+    """Move failed work items to the end of the queue, and stop retrying those that have failed too often."""
+    failed = ranges.intersection(ranges.of(lease.failures), ranges.union(lease.again, lease.todo, lease.later))
     if not failed:
         return lease
     tries = lease.opened.tries
-    hopeless = ranges.meet(failed, ranges.of(n for n, reasons in lease.failures.items() if len(reasons) >= tries))
+    exhausted = ranges.intersection(
+        failed, ranges.of(n for n, reasons in lease.failures.items() if len(reasons) >= tries)
+    )
     return dataclasses.replace(
         lease,
         again=ranges.minus(lease.again, failed),
         todo=ranges.minus(lease.todo, failed),
-        later=ranges.minus(ranges.union(lease.later, failed), hopeless),
-        set_aside=ranges.union(lease.set_aside, hopeless),
+        later=ranges.minus(ranges.union(lease.later, failed), exhausted),
+        failed_shards=ranges.union(lease.failed_shards, exhausted),
     )
 
 
 def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Lease, dict[Holder, int]]:
-    """Free what holders had that are gone, or work on it no more; also returns which shard each had begun."""
-    begun: dict[Holder, int] = {}
+    """Requeue the work items of all workers that match `gone`.
+
+    Returns the updated lease, and the item that each of these workers was processing.
+    """
+    in_progress: dict[Holder, int] = {}
     freed: Spans = ()
     for held in lease.held:
         if gone(held.holder):
-            begun.setdefault(held.holder, held.shards[0][0])  # a worker does them in the order of the log
+            in_progress.setdefault(held.holder, held.shards[0][0])  # Workers process shards in grant order.
             freed = ranges.union(freed, held.shards)
     lease = dataclasses.replace(
         lease,
         held=tuple(held for held in lease.held if not gone(held.holder)),
-        asked={holder: want for holder, want in lease.asked.items() if not gone(holder)},
+        requests={holder: want for holder, want in lease.requests.items() if not gone(holder)},
         ahead=frozenset(holder for holder in lease.ahead if not gone(holder)),
         refused={holder: why for holder, why in lease.refused.items() if not gone(holder)},
     )
-    return _put_back(lease, freed), begun
+    return _put_back(lease, freed), in_progress
 
 
-def _mark_lapsed(lease: Lease, who: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
-    """Let others have the shards of holders that stand still or are out of sight; or no more, since they are back.
+def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
+    """Allow other workers to take over the work items of unresponsive workers, or undo that when they return.
 
-    Who is away is given none either; it asks again when it is back.
+    An unresponsive worker's pending request is dropped. The worker repeats the request when it returns.
     """
-    held = tuple(dataclasses.replace(h, lapsed=lapsed) if who(h.holder) else h for h in lease.held)
-    asked = {holder: want for holder, want in lease.asked.items() if not (lapsed and who(holder))}
-    ahead = frozenset(holder for holder in lease.ahead if not (lapsed and who(holder)))
-    return dataclasses.replace(lease, held=held, asked=asked, ahead=ahead)
+    held = tuple(dataclasses.replace(h, lapsed=lapsed) if matches(h.holder) else h for h in lease.held)
+    requests = {holder: want for holder, want in lease.requests.items() if not (lapsed and matches(holder))}
+    ahead = frozenset(holder for holder in lease.ahead if not (lapsed and matches(holder)))
+    return dataclasses.replace(lease, held=held, requests=requests, ahead=ahead)
 
 
 def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
-    """Try shards once more that were set aside: these, or all."""
-    wanted = ranges.meet(lease.set_aside, ranges.of(numbers)) if numbers else lease.set_aside
-    failures = {n: why for n, why in lease.failures.items() if not ranges.holds(wanted, n)}
-    lease = dataclasses.replace(lease, set_aside=ranges.minus(lease.set_aside, wanted), failures=failures)
+    """Requeue the given permanently failed work items (shards), or all of them if `numbers` is empty."""
+    wanted = ranges.intersection(lease.failed_shards, ranges.of(numbers)) if numbers else lease.failed_shards
+    failures = {n: why for n, why in lease.failures.items() if not ranges.contains(wanted, n)}
+    lease = dataclasses.replace(lease, failed_shards=ranges.minus(lease.failed_shards, wanted), failures=failures)
     return _put_back(lease, wanted)
 
 
-def why_set_aside(lease: Lease, most: int | None = None) -> tuple[FailedShard, ...]:
-    """Return the shards that were set aside, each with how it failed last."""
-    some = lease.set_aside if most is None else ranges.take(lease.set_aside, most)
+def failed_shards(lease: Lease, limit: int | None = None) -> tuple[FailedShard, ...]:
+    """Return the work items (shards) that failed too often to be retried, each with its last error."""
+    some = lease.failed_shards if limit is None else ranges.take(lease.failed_shards, limit)
     return tuple(FailedShard(number=n, reason=lease.failures[n][-1]) for n in ranges.numbers(some))
 
 
-def _without(asked: Mapping[Holder, int], holder: Holder) -> Mapping[Holder, int]:
-    return {other: want for other, want in asked.items() if other != holder}
+def _without(requests: Mapping[Holder, int], holder: Holder) -> Mapping[Holder, int]:
+    return {other: want for other, want in requests.items() if other != holder}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Leases:
-    """All leases of the newest run, and those of runs before that it goes on with."""
+    """All work queues (leases) of a job's latest run, including those carried over from earlier runs."""
 
     run: str = ""
-    outcome: str = ""  # how the run ended, "" while it goes on
+    outcome: str = ""  # The run's outcome; empty until the run ends.
     leases: Mapping[str, Lease] = dataclasses.field(default_factory=dict)
-    token: int = 0  # of the newest grant in the job
-    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)  # worker that takes shards -> its node
-    gone: Mapping[str, int] = dataclasses.field(default_factory=dict)  # worker -> incarnation up to which it is dead
-    # worker -> lease and shard that it had begun when it left or died, until it is known why.
-    begun: Mapping[str, tuple[str, int]] = dataclasses.field(default_factory=dict)
+    token: int = 0  # Fencing token of the job's latest grant.
+    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)  # The node of each worker that uses leases.
+    gone: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Highest dead incarnation of each worker.
+    # The lease and shard that each worker was processing when it stopped, kept until the cause is known.
+    in_progress: Mapping[str, tuple[str, int]] = dataclasses.field(default_factory=dict)
 
     @property
-    def here(self) -> dict[str, Lease]:
-        """Those that the newest run has opened."""
+    def current_leases(self) -> dict[str, Lease]:
+        """The work queues (leases) that workers have opened in the latest run, by name."""
         return {name: lease for name, lease in self.leases.items() if lease.opened.run == self.run}
 
 
-def see(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one line a kind
-    """Take in one event of the log; the same object if it says nothing of leases."""
+def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one case per event type
+    """Return the state of a job's leased work items after one event, or the same object if it has no effect."""
     match event:
         case JobSubmitted() if lifecycle.begins(event, known.run, over=bool(known.outcome)):
             return _submitted(known, event)
         case JobFinished() if lifecycle.ends(event, known.run, over=bool(known.outcome)):
             return dataclasses.replace(known, outcome=event.outcome)
-        case WorkerLeasing() if event.run == known.run or not known.run:  # or the log was lost, and begins with it
+        case WorkerLeasing() if event.run == known.run or not known.run:  # The run is unknown after a log loss.
             return known if event.over else _opened(dataclasses.replace(known, run=event.run), event)
-        case LeaseGranted():  # also one of a run before, whose number is taken
+        case LeaseGranted():  # A grant from an earlier run also consumes its token.
             return _granted(known, event)
     if not known.leases:
         return known
@@ -299,19 +316,21 @@ def _with(known: Leases, name: str, lease: Lease) -> Leases:
 
 
 def _submitted(known: Leases, event: JobSubmitted) -> Leases:
-    """A run that goes on with one before keeps what is done, and tries again what was set aside."""
-    goes_on = not event.fresh and (known.outcome != "completed" or event.resume)
+    """Reset the work queues for a new run. A resumed run keeps the completed items and retries the failed ones."""
+    resumes = not event.fresh and (known.outcome != "completed" or event.resume)
     kept = {}
-    for name, lease in known.leases.items() if goes_on else ():
+    for name, lease in known.leases.items() if resumes else ():
         free, _ = _release_holders(lease, lambda _holder: True)
-        moved = bool(lease.done and lease.failures)  # where some were done, and others failed, it is not the script
+        moved = bool(lease.done and lease.failures)  # If some shards succeeded, the script itself works.
         kept[name] = dataclasses.replace(_requeue(free, ()), failures={}, moved=moved)
     return Leases(event.run, leases=kept, token=known.token)
 
 
 def _opened(known: Leases, event: WorkerLeasing) -> Leases:
     lease, holder = known.leases.get(event.lease), (event.worker, event.incarnation)
-    known = dataclasses.replace(known, nodes={**known.nodes, event.worker: event.node}, begun=_less(known, event))
+    known = dataclasses.replace(
+        known, nodes={**known.nodes, event.worker: event.node}, in_progress=_clear_in_progress(known, event)
+    )
     differs = difference(lease.opened, event) if lease is not None else ""
     if lease is None or (differs and lease.opened.run != event.run):
         lease = _new_lease(event)
@@ -332,49 +351,55 @@ def _granted(known: Leases, event: LeaseGranted) -> Leases:
 
 def _reported(known: Leases, event: ShardsReported) -> Leases:
     if event.incarnation <= known.gone.get(event.worker, 0):
-        return known  # its last words: what it held is with others, or will be
+        return known  # The worker is dead, and its shards have been released.
     holder = event.worker, event.incarnation
-    known = dataclasses.replace(known, begun=_less(known, event))
+    known = dataclasses.replace(known, in_progress=_clear_in_progress(known, event))
     lease = _apply_report(known.leases[event.lease], event)
     if event.left:
-        lease, begun = _release_holders(lease, lambda other: other == holder)
-        if holder in begun:
-            known = dataclasses.replace(known, begun={**known.begun, event.worker: (event.lease, begun[holder])})
+        lease, in_progress = _release_holders(lease, lambda other: other == holder)
+        if holder in in_progress:
+            known = dataclasses.replace(
+                known, in_progress={**known.in_progress, event.worker: (event.lease, in_progress[holder])}
+            )
     return _with(known, event.lease, lease)
 
 
-def _less(known: Leases, event: WorkerLeasing | ShardsReported) -> Mapping[str, tuple[str, int]]:
-    """A worker that goes on with shards has survived those before."""
-    return {worker: begun for worker, begun in known.begun.items() if worker != event.worker}
+def _clear_in_progress(known: Leases, event: WorkerLeasing | ShardsReported) -> Mapping[str, tuple[str, int]]:
+    """Clear the record of the work item that a worker was processing when it stopped, because it is running again."""
+    return {worker: in_progress for worker, in_progress in known.in_progress.items() if worker != event.worker}
 
 
 def _gone(known: Leases, worker: str, incarnation: int) -> Leases:
-    """Free what a dead worker had; nothing that this incarnation says counts any more."""
+    """Requeue a dead worker's work items, and ignore any further reports from that process."""
     if worker not in known.nodes or incarnation <= known.gone.get(worker, 0):
         return known
     return dataclasses.replace(_freed(known, worker, incarnation), gone={**known.gone, worker: incarnation})
 
 
 def _freed(known: Leases, worker: str, incarnation: int) -> Leases:
-    leases, begun = {}, dict(known.begun)
+    leases, in_progress = {}, dict(known.in_progress)
     for name, lease in known.leases.items():
-        leases[name], had = _release_holders(lease, lambda holder: holder[0] == worker and holder[1] <= incarnation)
-        if had:
-            begun[worker] = name, next(iter(had.values()))
-    return dataclasses.replace(known, leases=leases, begun=begun)
+        leases[name], unfinished = _release_holders(
+            lease, lambda holder: holder[0] == worker and holder[1] <= incarnation
+        )
+        if unfinished:
+            in_progress[worker] = name, next(iter(unfinished.values()))
+    return dataclasses.replace(known, leases=leases, in_progress=in_progress)
 
 
 def _blame(known: Leases, worker: str, why: str) -> Leases:
-    """It is known why a worker ended: by its own doing, with the shard that it had begun, or not."""
-    if worker not in known.begun:
+    """Count a worker's failure as a failed attempt of the work item that it was processing, unless `why` is empty."""
+    if worker not in known.in_progress:
         return known
-    name, shard = known.begun[worker]
-    known = dataclasses.replace(known, begun={key: value for key, value in known.begun.items() if key != worker})
+    name, shard = known.in_progress[worker]
+    known = dataclasses.replace(
+        known, in_progress={key: value for key, value in known.in_progress.items() if key != worker}
+    )
     return _with(known, name, _count_failure(known.leases[name], shard, why)) if why else known
 
 
 def _own_fault(event: WorkerExited) -> str:
-    """Say how a process ended by itself; "" if somebody else ended it, or it ended well."""
+    """Describe why a worker process failed; empty if it succeeded or was terminated externally."""
     if event.expected:
         return ""
     if event.out_of_memory:
@@ -384,35 +409,42 @@ def _own_fault(event: WorkerExited) -> str:
     return f"exit code {event.code}" if event.code > 0 else ""
 
 
-def _lapse(known: Leases, who: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
-    leases = {name: _mark_lapsed(lease, who, lapsed=lapsed) for name, lease in known.leases.items()}
+def _lapse(known: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
+    leases = {name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in known.leases.items()}
     return dataclasses.replace(known, leases=leases)
 
 
 def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int]:
-    """Return number of a shard -> its result, of all that are done and have one; and how many are done or set aside.
+    """Read the results of a lease's completed work items (shards) from the event log.
 
-    A result counts by the report that follows it: that is believed of whoever held the shard, and of nobody else.
+    A result counts only if the report that follows it comes from the worker to which the shard is assigned.
+
+    Returns:
+        The results by shard number, and the number of shards that were completed or failed permanently.
 
     Raises:
-        StateError: results are missing on the log.
+        StateError: If results are missing from the event log.
     """
     known, given, found = Leases(), dict[Holder, list[ShardResult]](), dict[int, bytes]()
     for logged in log:
         event = logged.event
-        if isinstance(event, ResultsGiven):
+        if isinstance(event, ResultsPublished):
             if event.lease == lease:
                 given.setdefault((event.worker, event.incarnation), []).extend(event.results)
             continue
         before = known.leases[lease].done if lease in known.leases else ()
-        known = see(known, event)
+        known = apply_event(known, event)
         after = known.leases[lease].done if lease in known.leases else ()
         if isinstance(event, ShardsReported) and event.lease == lease:
-            brought, believed = given.pop((event.worker, event.incarnation), []), ranges.minus(after, before)
-            if believed and len(brought) != event.results:
-                raise StateError(f"the log lacks results of lease {lease!r}: {event.worker} gave {event.results}")
-            found |= {result.number: result.value for result in brought if ranges.holds(believed, result.number)}
+            received, accepted = given.pop((event.worker, event.incarnation), []), ranges.minus(after, before)
+            if accepted and len(received) != event.results:
+                raise StateError(
+                    f"results of lease {lease!r} are missing from the event log: {event.worker} reported "
+                    f"{event.results} results"
+                )
+            found |= {result.number: result.value for result in received if ranges.contains(accepted, result.number)}
         elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.minus(before, after):
-            found = {number: value for number, value in found.items() if ranges.holds(after, number)}  # it begins anew
+            # The lease was reset.
+            found = {number: value for number, value in found.items() if ranges.contains(after, number)}
     one = known.leases.get(lease)
-    return found, ranges.size(one.done) + ranges.size(one.set_aside) if one is not None else 0
+    return found, ranges.size(one.done) + ranges.size(one.failed_shards) if one is not None else 0

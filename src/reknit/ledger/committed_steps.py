@@ -1,10 +1,6 @@
-"""The line of committed steps of one run: what the ledger keeps of each step, and when two records contradict.
+"""The history of committed steps in one run, and the detection of contradictory records.
 
-    line = Line("run-1"); line.course = course; line.commit(record, seq); line.restore(restored, seq)
-    line.spans                                # who committed which steps
-    line.problems, line.contradictions        # what speaks against it
-
-The rules are told in `exactly_once`.
+A *record* is a `shards.committed` event. `exactly_once` describes the rules for combining records.
 """
 
 from __future__ import annotations
@@ -21,9 +17,9 @@ from reknit.events import CheckpointRestored, JobFinished, OrderDrawn, Range, St
 from reknit.sampling.sample_order import SampleSchedule
 
 
-@functools.lru_cache(maxsize=8)  # those of a world's records are all the same
+@functools.lru_cache(maxsize=8)  # The records of one generation usually have equal ranges.
 def owners_of(ranges: tuple[Range, ...]) -> tuple[tuple[str, int, int], ...]:
-    """Return (worker, first, end) in the order given, without empty ranges, neighbours of one worker joined."""
+    """Return the micro-batch range `(worker, first, end)` of each worker, merging adjacent and dropping empty ones."""
     owners: list[tuple[str, int, int]] = []
     for r in ranges:
         if r.first == r.end:
@@ -37,49 +33,55 @@ def owners_of(ranges: tuple[Range, ...]) -> tuple[tuple[str, int, int], ...]:
 
 @functools.lru_cache(maxsize=8)
 def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str:
-    """Return why the ranges are not a contiguous cover of [0, slots), in words; empty if they are one."""
+    """Check that each micro-batch of a step is assigned to exactly one worker, and describe any violation.
+
+    Returns an empty string if the ranges cover `[0, slots)` exactly once.
+    """
     at, before = 0, ""
     for worker, first, end in owners_of(ranges):
         if end < first:
-            return f"{worker}'s range {first}..{end} runs backwards"
+            return f"{worker}'s range {first}..{end} ends before it starts"
         if first < at:
-            return f"slots {first}..{min(at, end) - 1} are in two ranges, of {before} and {worker}"
+            return f"slots {first}..{min(at, end) - 1} are assigned to both {before} and {worker}"
         if first > at:
-            return f"slots {at}..{first - 1} are in no range"
+            return f"slots {at}..{first - 1} are not assigned to any worker"
         at, before = end, worker
     if at < slots:
-        return f"slots {at}..{slots - 1} are in no range"
-    return f"slots {slots}..{at - 1} do not exist, a step has {slots}" if at > slots else ""
+        return f"slots {at}..{slots - 1} are not assigned to any worker"
+    return f"slots {slots}..{at - 1} do not exist; a step has {slots} slots" if at > slots else ""
 
 
-def record_fault(record: StepsCommitted, course: SampleSchedule | None) -> str:
-    """Return what is wrong with one record by itself, in words; empty if nothing is."""
+def record_fault(record: StepsCommitted, schedule: SampleSchedule | None) -> str:
+    """Validate a `StepsCommitted` event, and return a description of the problem or an empty string."""
     if record.first < 0 or record.last < record.first:
-        return f"steps {record.first}..{record.last} are no range of steps"
-    if course is not None and record.slots != course.slots:
-        return f"a step has {record.slots} slots here, the run's terms say {course.slots}"
-    if course is not None and record.last >= course.steps:
-        return f"step {record.last} is beyond the run's last step {course.steps - 1}"
+        return f"invalid step range {record.first}..{record.last}"
+    if schedule is not None and record.slots != schedule.slots:
+        return f"the record has {record.slots} slots per step, but the run is configured with {schedule.slots}"
+    if schedule is not None and record.last >= schedule.steps:
+        return f"step {record.last} is beyond the run's last step {schedule.steps - 1}"
     if record.chains and len(record.chains) != record.last - record.first + 1:
-        return f"{len(record.chains)} chains for {record.last - record.first + 1} steps"
+        return f"the record has {len(record.chains)} rolling hashes for {record.last - record.first + 1} steps"
     return coverage_fault(record.ranges, record.slots)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Restore:
-    """A cut of the line: who committed `step` or later before `generation` is on a lost line."""
+    """A rollback to a checkpoint, which discards the steps from `step` onward that earlier generations committed."""
 
     generation: int
     step: int
 
     def fences(self, generation: int, step: int) -> bool:
-        """Return True if a record of this generation does not count for this step."""
+        """Return whether this rollback to a checkpoint discards a step that was committed in the given generation."""
         return generation < self.generation and step >= self.step
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Contradiction:
-    """Two records, from `step` on, that cannot both be true; `generation` is the older one's."""
+    """Two conflicting reports of the same training steps in the event log, starting at `step`.
+
+    `generation` is the membership generation of the older report.
+    """
 
     step: int
     generation: int
@@ -88,19 +90,19 @@ class Contradiction:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """Steps `[first, end)` that the same workers have committed in one generation."""
+    """The consecutive training steps `[first, end)`, computed by the same workers with the same micro-batch split."""
 
     first: int
     end: int
     generation: int
-    owner: int  # their number in `Line.known_owners`
-    record: int  # sequence of the record that told the first of them
-    last_record: int  # of the one that told the last
-    chains: array[int]  # of its last steps; those of the steps before were dropped, or never told
-    dead: int = 0  # members that the ring was closed over: of two rings of a generation the later one has more
+    owner: int  # Index of the assignment in `StepHistory.known_owners`.
+    record: int  # Sequence number of the record with the first step.
+    last_record: int  # Sequence number of the record with the last step.
+    chains: array[int]  # Rolling hashes of the last steps. Earlier ones were discarded or never reported.
+    dead: int = 0  # Number of failed members that the ring bypassed. Higher means later within a generation.
 
     def part(self, first: int, end: int) -> Span:
-        """The same of `[first, end)`, which lies within it."""
+        """Return a copy of this range of committed training steps, restricted to the steps `[first, end)`."""
         dropped = self.end - len(self.chains)
         chains = self.chains[max(first - dropped, 0) : max(end - dropped, 0)]
         return dataclasses.replace(self, first=first, end=end, chains=chains)
@@ -108,53 +110,57 @@ class Span:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Inherited:
-    """The steps before `step` are those of an earlier run, whose checkpoint this one took up."""
+    """The steps before `step` come from an earlier run, whose checkpoint this run resumed."""
 
-    line: Line
+    line: StepHistory
     step: int
 
 
-class Line:
-    """Committed steps of one run: spans without overlap, in order.
+class StepHistory:
+    """The history of a run's committed training steps, including which workers computed which micro-batches.
 
-    A run of months has millions of steps, and each has a chain. So of all but the newest `recent` records one span a
-    world is left, with the chain of its last step. Where another one is needed (a suspended worker wakes up and tells
-    its old steps; a run goes on from an old checkpoint), these steps are `missed`: the log must be read once more with
-    them in `keep`, and what this line says does not count.
+    The steps are stored as ordered, non-overlapping ranges (`Span`). A long run has millions of steps, each with a
+    rolling hash. To limit memory, all but the latest `recent` records are merged into one span per assignment, which
+    keeps only its last hash. A discarded hash may be needed later, for example when a suspended worker reports old
+    steps or a run resumes from an old checkpoint. Those steps are then added to `missed`, and the history is invalid
+    until the event log is read again with them in `keep`.
     """
 
     def __init__(self, run: str, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
         self.run = run
-        self.course: SampleSchedule | None = None
+        self.schedule: SampleSchedule | None = None
         self.finished: JobFinished | None = None
         self.spans: list[Span] = []
         self.missed: set[tuple[int, int]] = set()
         self.known_owners: list[tuple[tuple[str, int, int], ...]] = []
         self._owner_numbers: dict[tuple[tuple[str, int, int], ...], int] = {}
         self._recent, self._keep = recent, tuple(keep)
-        self._full = 2 * recent  # spans at which old ones are joined
+        self._full = 2 * recent  # Number of spans at which old spans are merged.
         self.restores: list[Restore] = []
-        self.orders: dict[int, OrderDrawn] = {}  # epoch -> what a sampler drew for it
+        self.orders: dict[int, OrderDrawn] = {}  # The order that the script's sampler drew, by epoch.
         self.rollbacks = self.lost_steps = self.computed_again = self.duplicates = self.compared = 0
-        self.before = 0  # steps that were in the state which the script itself brought along
+        self.before = 0  # Number of steps in a state that the script loaded itself.
         self.inherited: Inherited | None = None
         self.restart = False  # True in restart mode, which does not track samples.
-        self.begun = False  # there is, or was, a step on it
-        self._stepped = False  # this run itself has committed a step
+        self.begun = False  # Whether the history has ever contained a step, including inherited ones.
+        self._stepped = False  # Whether this run has committed a step itself.
         self.problems: list[str] = []
         self.contradictions: list[Contradiction] = []
 
     @property
     def end(self) -> int:
-        """The step after the newest that is committed."""
+        """The index of the next training step, which is one more than that of the latest committed step."""
         return self.spans[-1].end if self.spans else 0
 
     def commit(self, record: StepsCommitted, seq: int) -> None:
-        """Take one record in; what is wrong with it becomes a problem."""
-        if self.course is None:
-            self.problems.append(f"record {seq} comes before any worker told its terms")
+        """Add the steps of a `StepsCommitted` event to the run's history.
+
+        An invalid event is reported in `problems`.
+        """
+        if self.schedule is None:
+            self.problems.append(f"record {seq} precedes the first worker's run configuration")
             return
-        fault = record_fault(record, self.course)
+        fault = record_fault(record, self.schedule)
         if fault:
             steps = f"{record.first}" if record.first == record.last else f"{record.first}..{record.last}"
             self.problems.append(f"record {seq} (step {steps}, generation {record.generation}): {fault}")
@@ -163,7 +169,7 @@ class Line:
             self.drew(order, seq)
         end = min([record.last + 1, *(r.step for r in self.restores if record.generation < r.generation)])
         if end <= record.first:
-            return  # of a lost line
+            return  # A rollback has discarded these steps.
         owner, chains = self._owner(owners_of(record.ranges)), array("Q", record.chains[: end - record.first])
         if self._put(Span(record.first, end, record.generation, owner, seq, seq, chains, record.dead)):
             self._stepped = True
@@ -171,72 +177,81 @@ class Line:
             self.compared += record.compared
 
     def drew(self, event: OrderDrawn, seq: int) -> None:
-        """A sampler has drawn an epoch's order: it is the same whoever tells it."""
+        """Record the sample order that a worker's sampler produced for an epoch, and check that all workers agree."""
         known = self.orders.setdefault(event.epoch, event)
         if known.digest != event.digest:
             self.problems.append(
-                f"record {seq}: the sampler of {event.worker} gives another order for epoch {event.epoch + 1} than "
-                f"that of {known.worker}"
+                f"record {seq}: the samplers of {event.worker} and {known.worker} produced different orders for "
+                f"epoch {event.epoch + 1}"
             )
 
     def _put(self, new: Span) -> bool:
-        """Take a span in; returns whether the line says something else than before."""
+        """Insert a range of committed steps into the run's history, and return whether the history changed."""
         self.begun = True
         if new.first >= self.end:
             self.spans.append(new)
             if len(self.spans) >= self._full:
                 self.join(self._recent)
             return True
-        begin = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
+        start = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
         end = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
-        there, found, news = self.spans[begin:end], [], False
+        overlapping, found, changed = self.spans[start:end], [], False
         cuts = {new.first, new.end}
-        for old in there:
-            cuts |= {old.first, old.end, self._differs(old, new)}
+        for old in overlapping:
+            cuts |= {old.first, old.end, self._first_difference(old, new)}
         for first, last in itertools.pairwise(sorted(cuts)):
-            parts = [span.part(first, last) for span in (*there, new) if span.first <= first < span.end]
-            span, another = self._one_of(*parts) if len(parts) > 1 else (parts[0], new.first <= first < new.end)
+            parts = [span.part(first, last) for span in (*overlapping, new) if span.first <= first < span.end]
+            span, replaced = self._resolve(*parts) if len(parts) > 1 else (parts[0], new.first <= first < new.end)
             found.append(span)
-            news |= another
-        self.spans[begin:end] = found
-        return news
+            changed |= replaced
+        self.spans[start:end] = found
+        return changed
 
-    def _differs(self, old: Span, new: Span) -> int:
-        """Return the first step that left another chain in one than in the other; the end of what both have if none."""
+    def _first_difference(self, old: Span, new: Span) -> int:
+        """Return the first step at which two reports of the same steps have different rolling hashes.
+
+        If no hash differs, the result is the end of the steps that both reports cover.
+        """
         first, end = max(old.first, new.first), min(old.end, new.end)
         a, b = old.part(first, end).chains, new.part(first, end).chains
         known = min(len(a), len(b))
-        if known < end - first or old.record != old.last_record:  # joined: which record told them is not known
+        if known < end - first or old.record != old.last_record:  # A merged span has lost the details.
             self.missed.add((first, end))
         pairs = zip(a[len(a) - known :], b[len(b) - known :], strict=True)
         return next((step for step, (x, y) in enumerate(pairs, end - known) if x != y), end)
 
-    def _one_of(self, old: Span, new: Span) -> tuple[Span, bool]:
-        """Two records of the same steps: which one counts, and whether that is news."""
-        same = self._differs(old, new) == old.end
+    def _resolve(self, old: Span, new: Span) -> tuple[Span, bool]:
+        """Choose which of two reports of the same training steps to keep, and record any conflict between them.
+
+        Returns the chosen report and whether it changes the history.
+        """
+        same = self._first_difference(old, new) == old.end
         if same and old.owner == new.owner:
             self.duplicates += old.end - old.first
             return dataclasses.replace(old, generation=min(old.generation, new.generation)), False
         newer = (new.generation, new.dead) > (old.generation, old.dead)
         if same and old.chains and new.chains and (old.generation, old.dead) != (new.generation, new.dead):
             return (new, True) if newer else (old, False)
-        what = "the same owners but other results" if new.owner == old.owner else "other owners"
+        what = "the same workers but different results" if new.owner == old.owner else "different workers"
         one = new.end - new.first == 1
         steps = f"step {new.first} is" if one else f"steps {new.first}..{new.end - 1} are"
-        text = f"{steps} told twice and differently ({what}): {self._name(old)} and {self._name(new)}"
+        text = f"{steps} recorded twice with {what}: {self._name(old)} and {self._name(new)}"
         self.contradictions.append(Contradiction(new.first, min(new.generation, old.generation), text))
-        # a restore that is heard later may settle it in favour of the newer one
+        # A later restore event may still resolve the conflict in favor of the newer span.
         return new if newer else old, False
 
     def join(self, recent: int) -> None:
-        """Make one span of all but the newest ones where the same workers went on, and drop their chains."""
+        """Reduce the memory use of the step history by merging old step ranges and discarding their hashes.
+
+        Only adjacent ranges with the same micro-batch assignment are merged. The latest `recent` ranges are kept.
+        """
         cut = max(len(self.spans) - recent, 0)
         old, self.spans = self.spans[:cut], self.spans[cut:]
         joined: list[Span] = []
         after_kept = True
         for span in old:
             kept = any(first < span.end and span.first < end for first, end in self._keep)
-            last = span if kept or after_kept else joined[-1]  # none follows on itself
+            last = span if kept or after_kept else joined[-1]  # A span never merges with itself.
             if (last.end, last.generation, last.owner) == (span.first, span.generation, span.owner):
                 joined[-1] = dataclasses.replace(
                     last, end=span.end, last_record=span.last_record, chains=span.chains[-1:]
@@ -248,7 +263,7 @@ class Line:
         self._full = len(self.spans) + self._recent
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
-        """Cut the line: what earlier generations committed from `event.step` on is lost."""
+        """Record that training resumed from a checkpoint, and discard the steps that had been committed after it."""
         restore = Restore(event.generation, event.step)
         self.restores.append(restore)
         kept: list[Span] = []
@@ -265,17 +280,17 @@ class Line:
         before, last = self.chain_before(event.step) if event.chain else 0, self.at(event.step - 1)
         if last is not None and before and before != event.chain:
             self.problems.append(
-                f"restore {seq} takes up checkpoint {event.checkpoint} at step {event.step} with chain "
-                f"{event.chain:016x}, but record {last.last_record} left {before:016x} there"
+                f"restore {seq} loaded checkpoint {event.checkpoint} at step {event.step} with rolling hash "
+                f"{event.chain:016x}, but record {last.last_record} has {before:016x} for that step"
             )
 
     def at(self, step: int) -> Span | None:
-        """Return the span that holds a step, None if the step is not committed."""
+        """Return the range of committed steps that contains a training step, or None if the step is not committed."""
         place = bisect.bisect_right(self.spans, step, key=lambda span: span.end)
         return self.spans[place] if place < len(self.spans) and self.spans[place].first <= step else None
 
     def chain_before(self, step: int) -> int:
-        """Return the chain that the step before `step` left, 0 if it is not known."""
+        """Return the rolling hash that summarizes training up to and including step `step - 1`, or 0 if unknown."""
         span = self.at(step - 1)
         if span is None:
             return 0
@@ -284,21 +299,23 @@ class Line:
             self.missed.add((step - 1, step))
         return chains[0] if chains else 0
 
-    def inherit(self, earlier: Line, step: int, counted: int) -> None:
-        """Begin with the first steps of an earlier run's line, whose checkpoint this run took up.
+    def inherit(self, earlier: StepHistory, step: int, counted: int) -> None:
+        """Start this history with the steps of the earlier run whose checkpoint this run resumed.
 
-        They are `counted` there, and `step` steps of this run's course have used the same samples.
+        The checkpoint has `counted` steps in the earlier run, which correspond to `step` steps in this run's schedule.
         """
         self.begun, self.inherited = True, Inherited(earlier, step)
         self.orders = earlier.orders | self.orders
         self.known_owners, self._owner_numbers = list(earlier.known_owners), dict(earlier._owner_numbers)
-        brought = [span.part(span.first, min(span.end, counted)) for span in earlier.spans if span.first < counted]
-        batches = {line.course.batch for line in (self, earlier) if line.course is not None}
+        inherited_spans = [
+            span.part(span.first, min(span.end, counted)) for span in earlier.spans if span.first < counted
+        ]
+        batches = {line.schedule.batch for line in (self, earlier) if line.schedule is not None}
         if step == counted and len(batches) == 1:
-            self.spans = brought
-        elif 0 < counted == sum(span.end - span.first for span in brought):
-            # other batches: its steps have other numbers here, but each of the samples was used by one of them
-            self.spans = [dataclasses.replace(brought[-1], first=0, end=step, record=brought[0].record)]
+            self.spans = inherited_spans
+        elif 0 < counted == sum(span.end - span.first for span in inherited_spans):
+            # The batch size changed, so the step numbers differ, but the same samples were used.
+            self.spans = [dataclasses.replace(inherited_spans[-1], first=0, end=step, record=inherited_spans[0].record)]
 
     def _owner(self, owners: tuple[tuple[str, int, int], ...]) -> int:
         number = self._owner_numbers.setdefault(owners, len(self.known_owners))
@@ -307,5 +324,5 @@ class Line:
         return number
 
     def _name(self, span: Span) -> str:
-        who = ", ".join(f"{w} {first}..{end - 1}" for w, first, end in self.known_owners[span.owner])
-        return f"record {span.record} (generation {span.generation}, {who}, chain {(span.chains or [0])[0]:016x})"
+        assignment = ", ".join(f"{w} {first}..{end - 1}" for w, first, end in self.known_owners[span.owner])
+        return f"record {span.record} (generation {span.generation}, {assignment}, hash {(span.chains or [0])[0]:016x})"

@@ -1,16 +1,20 @@
-"""The ledger: a fold of the log that proves that every sample is in exactly one committed step, once an epoch.
+"""The sample ledger, which verifies from the event log that each sample was used exactly once per epoch.
 
-    proof = verify(await bus.backlog(job=job))     # or any iterable of events, in log order
-    print(proof.text()); sys.exit(0 if proof.ok else 1)
+Example::
 
-A run has one *line* of committed steps. `checkpoint.restored` cuts it: steps from the restored one on that were
-committed in an earlier generation belong to a lost line, also if their records are heard only afterwards; the same
-steps come again. Records may be told twice (a first worker dies before its publication is known); equal ones are one.
-Two records of one step with equal chains, other owners and different generations mean that all who had the result
-were lost and the others computed the step again, bit for bit: the newer one counts. Everything else that overlaps
-is a contradiction.
+    proof = verify(await bus.backlog(job=job))
+    print(proof.text())
 
-A log that is too long for memory goes through `Ledger` event by event, see `read`.
+Each run has one history of committed steps, which is built from `shards.committed` events (*records*):
+
+* A `checkpoint.restored` event rolls the history back. Later steps from earlier generations are discarded, even if
+  their records arrive afterward.
+* Identical records are deduplicated. They occur when a worker dies before its record is acknowledged.
+* If two records of a step have equal rolling hashes but different workers and generations, the step was recomputed with
+  a bitwise identical result, and the newer record is used.
+* Any other overlap is a contradiction.
+
+Use `read` for an event log that does not fit in memory.
 """
 
 from __future__ import annotations
@@ -35,44 +39,53 @@ from reknit.events import (
 )
 from reknit.runtime.errors import UsageError
 from reknit.sampling.permutation import permute
-from reknit.sampling.sample_order import SampleSchedule, course_of
+from reknit.sampling.sample_order import SampleSchedule, schedule_of
 
-from .committed_steps import Line, Span
+from .committed_steps import Span, StepHistory
 from .report import EpochProof, Proof
 
-MOST_PROBLEMS = 20  # A broken ledger is broken after twenty reasons; the rest is counted
-MOST_COUNTED = 1 << 25
-"""Ids that one proof generates and counts, over all epochs (seconds); one byte a sample of memory."""
-_CHUNK = 1 << 15  # what fits into a core's own cache
+MAX_PROBLEMS = 20  # Further problems are only counted.
+MAX_COUNTED = 1 << 25
+"""Maximum number of sample indices, over all epochs, that a verification generates and counts, at one byte each."""
+_CHUNK = 1 << 15  # Indices per batch, chosen to fit in a CPU core's cache.
 RECENT = 2048
-"""Records of which `read` keeps all. There is one a second, and what is told twice is mostly told again by the next."""
-AREAS = ("checkpoint", "job", "shards", "worker", "world")  # all that `Ledger.add` looks at is in these
+"""Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late duplicates."""
+AREAS = ("checkpoint", "job", "shards", "worker", "world")  # The event categories that `Ledger.add` uses.
 
 
 class Ledger:
-    """The fold over a whole log: one `Line` a run, in the order in which the runs began.
+    """Builds the history of committed steps for each run in an event log.
 
-    With so many `recent` records it takes as much memory for a year as for a day, see `Line`.
+    With a finite `recent`, memory use does not grow with the length of a run. See `StepHistory` for details.
     """
 
     def __init__(self, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
-        self.lines: dict[str, Line] = {}
+        self.lines: dict[str, StepHistory] = {}
         self._terms: dict[tuple[str, int], Terms] = {}
         self._recent, self._keep = recent, tuple(keep)
 
     @property
     def missed(self) -> set[tuple[int, int]]:
-        """Steps whose chains were dropped and needed: if there are any, the log must be read again and `keep` them."""
+        """The step ranges whose hashes were needed for verification but had been discarded to save memory.
+
+        If there are any, read the event log again and pass them as `keep`.
+        """
         return {steps for line in self.lines.values() for steps in line.missed}
 
-    def line(self, run: str = "") -> Line | None:
-        """Return the line of a run, by default the newest; None if there is no run. UsageError: none of this name."""
+    def line(self, run: str = "") -> StepHistory | None:
+        """Return the history of a run, by default the latest, or None if the event log has no runs.
+
+        Raises:
+            UsageError: If the event log has no run with the given ID.
+        """
         if run and run not in self.lines:
-            raise UsageError(f"the log holds no run {run!r}", hint=f"it holds {', '.join(self.lines) or 'none'}")
+            raise UsageError(
+                f"the event log has no run {run!r}", hint=f"available runs: {', '.join(self.lines) or 'none'}"
+            )
         return self.lines[run or next(reversed(self.lines))] if self.lines else None
 
     def add(self, event: Event, seq: int) -> None:
-        """Take in the next event of the log; events of other areas change nothing."""
+        """Update the history of committed training steps with the next event, ignoring unrelated events."""
         match event:
             case JobSubmitted(run=run):
                 self._of(run).restart = event.mode != "ring"
@@ -92,24 +105,24 @@ class Ledger:
             case _:
                 pass
 
-    def _of(self, run: str) -> Line:
+    def _of(self, run: str) -> StepHistory:
         if run not in self.lines:
-            self.lines[run] = Line(run, self._recent, self._keep)
+            self.lines[run] = StepHistory(run, self._recent, self._keep)
         return self.lines[run]
 
-    def _adopt(self, line: Line, terms: Terms) -> None:
-        if line.course is None:
+    def _adopt(self, line: StepHistory, terms: Terms) -> None:
+        if line.schedule is None:
             try:
-                line.course = course_of(terms)
+                line.schedule = schedule_of(terms)
             except UsageError as error:
-                line.problems.append(f"the run's terms are no course: {error}")
+                line.problems.append(f"the run configuration is invalid: {error}")
 
-    def _adopt_from_world(self, line: Line, members: list[tuple[str, int]]) -> None:
-        # a worker that was refused may have registered first: the terms that hold are those of who was let in
+    def _adopt_from_world(self, line: StepHistory, members: list[tuple[str, int]]) -> None:
+        # The first worker to register may have been rejected, so use the configuration of an admitted worker.
         if not line.begun:
             terms = next((self._terms[m] for m in members if m in self._terms), None)
             if terms is not None:
-                line.course = None
+                line.schedule = None
                 self._adopt(line, terms)
 
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
@@ -122,36 +135,41 @@ class Ledger:
                 line.before = event.step
         line.restore(event, seq)
 
-    def _donor(self, line: Line, event: CheckpointRestored) -> Line | None:
+    def _donor(self, line: StepHistory, event: CheckpointRestored) -> StepHistory | None:
         earlier = [other for other in reversed(self.lines.values()) if other is not line]
         before = _counted(event)
-        fitting = [
-            other for other in earlier if _goes_on(line.course, other.course, event) and other.chain_before(before)
+        compatible = [
+            other
+            for other in earlier
+            if _continues(line.schedule, other.schedule, event) and other.chain_before(before)
         ]
-        same_chain = [other for other in fitting if other.chain_before(before) == event.chain]
-        return next(iter(same_chain or fitting), None)
+        same_chain = [other for other in compatible if other.chain_before(before) == event.chain]
+        return next(iter(same_chain or compatible), None)
 
 
 def _counted(event: CheckpointRestored) -> int:
-    """Steps in the checkpoint, as the run counted them that wrote it."""
+    """Return the checkpoint's step count in the numbering of the run that wrote it."""
     return event.step if event.counted < 0 else event.counted
 
 
-def _goes_on(course: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored) -> bool:
-    """True if both runs have used the same samples where one is taken up by the other.
+def _continues(schedule: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored) -> bool:
+    """Return whether a resumed run continues at exactly the sample at which the earlier run's checkpoint ended.
 
-    More or fewer epochs, or other batches, are no other order.
+    A different number of epochs or a different batch size does not change the sample order.
     """
-    if course is None or earlier is None:
+    if schedule is None or earlier is None:
         return False
     try:
-        return course.after(earlier, _counted(event)) == event.step
+        return schedule.after(earlier, _counted(event)) == event.step
     except UsageError:
         return False
 
 
 async def read(log: Callable[[Callable[[Logged], None]], Awaitable[None]], recent: int = RECENT) -> Ledger:
-    """Fold a log of any length in little memory; `log(sink)` gives its events in order, nearly always once."""
+    """Build the history of committed training steps from an event log of any length, in bounded memory.
+
+    `log(sink)` must pass all events to `sink` in order. In rare cases it is called more than once.
+    """
     keep: set[tuple[int, int]] = set()
     while True:
         ledger = Ledger(recent, keep)
@@ -165,11 +183,14 @@ async def read(log: Callable[[Callable[[Logged], None]], Awaitable[None]], recen
         keep |= ledger.missed
 
 
-def verify(events: Iterable[Event | Logged], run: str = "", *, most_counted: int = MOST_COUNTED) -> Proof:
-    """Prove what the log says about a run, by default the newest in it.
+def verify(events: Iterable[Event | Logged], run: str = "", *, max_counted: int = MAX_COUNTED) -> Proof:
+    """Verify that a run, by default the latest, used each sample exactly once per epoch.
 
-    `events` are the job's whole log in order: plain events, or `Received`, whose sequence then names records. At most
-    `most_counted` ids are generated and counted; epochs beyond rest on the order's construction.
+    Args:
+        events: The job's whole event log in order, as plain events or with their sequence numbers.
+        run: ID of the run to verify.
+        max_counted: Maximum number of sample indices to generate and count. Further epochs rely on the sample order
+            being a permutation by construction.
     """
     ledger = Ledger()
     for number, item in enumerate(events, start=1):
@@ -177,38 +198,41 @@ def verify(events: Iterable[Event | Logged], run: str = "", *, most_counted: int
             ledger.add(item, number)
         else:
             ledger.add(item.event, item.seq)
-    return prove(ledger.line(run), most_counted)
+    return prove(ledger.line(run), max_counted)
 
 
-def prove(line: Line | None, most_counted: int = MOST_COUNTED) -> Proof:
-    """Return the verdict on one run's line; None: the log holds no run."""
+def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
+    """Verify from a run's history of committed steps that each sample was used exactly once per epoch.
+
+    `line` is the history, or None if the event log has no runs.
+    """
     if line is None:
         return Proof()
     problems = line.problems + [c.text for c in line.contradictions]
     problems += [*_gaps(line), *_stale(line)]
     missing = ""
     epochs: tuple[EpochProof, ...] = ()
-    course = line.course
-    if course is not None:
-        if course.order == "drawn":
-            epochs = _drawn_epochs(line, course)
-        elif course.order != "stream" and not course.endless:  # else nobody knows how many samples there are
-            epochs = _epochs(course, line.spans, most_counted)
+    schedule = line.schedule
+    if schedule is not None:
+        if schedule.order == "drawn":
+            epochs = _drawn_epochs(line, schedule)
+        elif schedule.order != "stream" and not schedule.endless:  # Otherwise the sample count is unknown.
+            epochs = _epochs(schedule, line.spans, max_counted)
             repeats = [e.epoch for e in epochs if e.steps == e.of and not e.once]
             problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
-        ended, missing = _ended(line, course)
+        ended, missing = _check_completion(line, schedule)
         problems += ended
     if line.before:
-        brought = f"the {line.before} steps before were in the state that the script has loaded itself"
-        missing = f"{missing}; {brought}" if missing else brought
-    if len(problems) > MOST_PROBLEMS:
-        problems = [*problems[:MOST_PROBLEMS], f"and {len(problems) - MOST_PROBLEMS} more"]
+        loaded = f"the first {line.before} steps come from a state that the script loaded itself"
+        missing = f"{missing}; {loaded}" if missing else loaded
+    if len(problems) > MAX_PROBLEMS:
+        problems = [*problems[:MAX_PROBLEMS], f"and {len(problems) - MAX_PROBLEMS} more"]
     return Proof(
         run=line.run,
         outcome=line.finished.outcome if line.finished else "",
         epochs=epochs,
         steps=sum(span.end - span.first for span in line.spans),
-        steps_in_all=course.steps if course and not course.open_ended else 0,
+        steps_in_all=schedule.steps if schedule and not schedule.open_ended else 0,
         samples=sum(e.samples for e in epochs),
         rollbacks=line.rollbacks,
         lost_steps=line.lost_steps,
@@ -218,38 +242,38 @@ def prove(line: Line | None, most_counted: int = MOST_COUNTED) -> Proof:
         duplicates=line.duplicates,
         problems=tuple(problems),
         missing=missing,
-        claim=_claim(course, epochs, line),
+        claim=_claim(schedule, epochs, line),
     )
 
 
-_CLAIMS = {"draws": "every draw", "stream": "every micro-batch of each lane of the stream"}
+_CLAIMS = {"draws": "every generated micro-batch", "stream": "every micro-batch of each stream partition"}
 
 
-def _claim(course: SampleSchedule | None, epochs: tuple[EpochProof, ...], line: Line) -> str:
-    """Say what is in exactly one committed step, as far as the log can tell."""
-    if course is not None and course.order == "drawn":
+def _claim(schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], line: StepHistory) -> str:
+    """Return the phrase that names the verified data in the report, such as "every sample"."""
+    if schedule is not None and schedule.order == "drawn":
         if any(epoch.how != "drawn" for epoch in epochs):
-            return "every micro-batch that the sampler gave"
-        all_of_them = all(drawn.samples == course.samples for drawn in line.orders.values())
-        return "every sample" if all_of_them else "every sample that the sampler gave"
-    if course is not None and course.order in _CLAIMS:
-        return _CLAIMS[course.order]
-    if course is not None and course.left_out:
-        return f"every sample but the {course.left_out} that drop_last leaves out of each epoch"
+            return "every micro-batch from the sampler"
+        uses_all = all(drawn.samples == schedule.samples for drawn in line.orders.values())
+        return "every sample" if uses_all else "every sample from the sampler"
+    if schedule is not None and schedule.order in _CLAIMS:
+        return _CLAIMS[schedule.order]
+    if schedule is not None and schedule.left_out:
+        return f"every sample (except the {schedule.left_out} per epoch that drop_last skips)"
     return "every sample"
 
 
-def _gaps(line: Line) -> Iterator[str]:
+def _gaps(line: StepHistory) -> Iterator[str]:
     at = line.before
     for span in line.spans:
         if at < span.first:
             steps = f"step {at}" if at + 1 == span.first else f"steps {at}..{span.first - 1}"
-            lost = "" if at else ": the log begins there, and what was before it is lost"
+            lost = "" if at else ": the earlier part of the event log was lost"
             yield f"no record of {steps}, although step {span.first} is committed{lost}"
         at = span.end
 
 
-def _stale(line: Line) -> Iterator[str]:
+def _stale(line: StepHistory) -> Iterator[str]:
     for before, span in itertools.pairwise(line.spans):
         if span.generation < before.generation:
             yield (
@@ -259,71 +283,75 @@ def _stale(line: Line) -> Iterator[str]:
 
 
 def _by_epoch(spans: Sequence[Span], size: int) -> Iterator[tuple[int, list[tuple[int, int]]]]:
-    """Each epoch that has committed steps, and which they are: `[first, end)`, counted from its beginning."""
-    pieces = (
+    """Yield each epoch that has committed steps, with their ranges `[first, end)` relative to the epoch's start."""
+    segments = (
         (epoch, max(span.first - epoch * size, 0), min(span.end - epoch * size, size))
         for span in spans
         for epoch in range(span.first // size, (span.end - 1) // size + 1)
     )
-    for epoch, found in itertools.groupby(pieces, lambda piece: piece[0]):
+    for epoch, found in itertools.groupby(segments, lambda segment: segment[0]):
         yield epoch, [(first, end) for _, first, end in found]
 
 
-def _epochs(course: SampleSchedule, spans: Sequence[Span], most_counted: int) -> tuple[EpochProof, ...]:
-    size, proofs, budget = course.steps_an_epoch, [], most_counted
-    for epoch, pieces in _by_epoch(spans, size):
-        steps = sum(end - first for first, end in pieces)
-        samples = sum(min(end * course.batch, course.taken) - first * course.batch for first, end in pieces)
-        whole = steps == size and samples == course.taken
-        counted = course.samples <= budget
-        if whole and counted:
-            budget -= course.samples
-        once = whole and (not counted or _once(course, epoch))
+def _epochs(schedule: SampleSchedule, spans: Sequence[Span], max_counted: int) -> tuple[EpochProof, ...]:
+    size, proofs, budget = schedule.steps_per_epoch, [], max_counted
+    for epoch, segments in _by_epoch(spans, size):
+        steps = sum(end - first for first, end in segments)
+        samples = sum(min(end * schedule.batch, schedule.taken) - first * schedule.batch for first, end in segments)
+        complete = steps == size and samples == schedule.taken
+        counted = schedule.samples <= budget
+        if complete and counted:
+            budget -= schedule.samples
+        once = complete and (not counted or _all_distinct(schedule, epoch))
         proofs.append(EpochProof(epoch, steps, size, samples, once, "counted" if counted else "order"))
     return tuple(proofs)
 
 
-def _drawn_epochs(line: Line, course: SampleSchedule) -> tuple[EpochProof, ...]:
-    """What a sampler drew cannot be drawn here: the workers have told how many samples it gave, and how many others."""
-    size, proofs = course.steps_an_epoch, []
-    for epoch, pieces in _by_epoch(line.spans, size):
-        steps, drawn = sum(end - first for first, end in pieces), line.orders.get(epoch)
-        whole = steps == size and drawn is not None
-        once = whole and drawn is not None and drawn.samples == drawn.distinct
-        samples = drawn.samples if whole and drawn is not None else 0
-        how = "untold" if drawn is None else "drawn" if drawn.samples == drawn.distinct else "repeated"
+def _drawn_epochs(line: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
+    """Verify the epochs of a custom sampler, using the total and distinct sample counts that workers reported."""
+    size, proofs = schedule.steps_per_epoch, []
+    for epoch, segments in _by_epoch(line.spans, size):
+        steps, drawn = sum(end - first for first, end in segments), line.orders.get(epoch)
+        complete = steps == size and drawn is not None
+        once = complete and drawn is not None and drawn.samples == drawn.distinct
+        samples = drawn.samples if complete and drawn is not None else 0
+        how = "unreported" if drawn is None else "drawn" if drawn.samples == drawn.distinct else "repeated"
         proofs.append(EpochProof(epoch, steps, size, samples, once, how))
     return tuple(proofs)
 
 
-def _once(course: SampleSchedule, epoch: int) -> bool:
-    """Generate all N ids of an epoch, as the workers do: N ids that fill [0, N) have no repetition."""
-    if course.order != "shuffled":
+def _all_distinct(schedule: SampleSchedule, epoch: int) -> bool:
+    """Regenerate an epoch's sample indices as the workers do, and return whether they are all distinct."""
+    if schedule.order != "shuffled":
         return True
-    met = np.zeros(course.samples, dtype=np.bool_)
-    for begin in range(0, course.taken, _CHUNK):
-        positions = np.arange(begin, min(begin + _CHUNK, course.taken), dtype=np.uint64)
-        ids = permute(positions, course.samples, course.seed, epoch)
-        if ids.min() < 0 or ids.max() >= course.samples:
+    seen = np.zeros(schedule.samples, dtype=np.bool_)
+    for begin in range(0, schedule.taken, _CHUNK):
+        positions = np.arange(begin, min(begin + _CHUNK, schedule.taken), dtype=np.uint64)
+        ids = permute(positions, schedule.samples, schedule.seed, epoch)
+        if ids.min() < 0 or ids.max() >= schedule.samples:
             return False
-        met[ids] = True
-    return int(met.sum()) == course.taken
+        seen[ids] = True
+    return int(seen.sum()) == schedule.taken
 
 
-def _ended(line: Line, course: SampleSchedule) -> tuple[list[str], str]:
-    """Return problems of a run that claims to be complete, and what is missing otherwise."""
+def _check_completion(line: StepHistory, schedule: SampleSchedule) -> tuple[list[str], str]:
+    """Check whether all training steps of a run were committed.
+
+    Returns a list of problems, which is non-empty if a completed run lacks steps, and a description of the steps that
+    have not run.
+    """
     count = line.end
-    if count >= course.steps:
+    if count >= schedule.steps:
         return [], ""
     finished = line.finished
-    if course.open_ended:  # it ends where its data do, or its script
+    if schedule.open_ended:  # The data or the script determines the last step.
         lost = finished is not None and finished.outcome == "completed" and count < finished.step
         return ["the run completed, but there is no record of its last steps"] if lost else [], ""
-    rest = f"steps {count}..{course.steps - 1}"
+    rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:
         return [], f"{rest} are not committed yet"
     if finished.outcome != "completed":
         return [], f"{rest} were never run: the run {finished.outcome}"
-    if 0 < finished.step < course.steps - 1 and count >= finished.step:
+    if 0 < finished.step < schedule.steps - 1 and count >= finished.step:
         return [], f"{rest} were never run: the script left the loop early"
     return [f"the run completed, but there is no record of {rest}"], ""

@@ -1,7 +1,4 @@
-"""In which step, slot and worker a sample was used: the order is a permutation, so a sample's place can be computed.
-
-for use in uses(line, sample): use.epoch, use.step, use.slot, use.worker
-"""
+"""Finds the step, micro-batch and worker that used a given sample, by inverting the epoch's permutation."""
 
 from __future__ import annotations
 
@@ -12,65 +9,69 @@ from reknit.runtime.errors import UsageError
 from reknit.sampling import permutation
 from reknit.sampling.sample_order import SampleSchedule
 
-from .committed_steps import Line
+from .committed_steps import StepHistory
 
 _UNKNOWN = {
-    "drawn": "a sampler of the script's own draws the order, and the log has numbers of micro-batches only",
-    "stream": "the data are a stream, whose samples have no numbers",
-    "draws": "the script draws its batches itself",
+    "drawn": "the script uses its own sampler, and the event log records only micro-batch indices",
+    "stream": "the dataset is a stream, whose samples have no indices",
+    "draws": "the script generates its batches itself",
 }
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Use:
-    """Where one epoch uses a sample."""
+    """The training step, micro-batch and worker that used a given sample in one epoch."""
 
     epoch: int
-    step: int | None = None  # by the numbers of the run that committed it
+    step: int | None = None  # In the step numbering of the run that committed it.
     slot: int | None = None
     worker: str = ""
     generation: int | None = None
-    run: str = ""  # an earlier one, if this run went on from its checkpoint
-    missing: str = ""  # why there is no worker
+    run: str = ""  # The run that committed the step, which may be an earlier run that this run resumed.
+    missing: str = ""  # The reason if no worker used the sample.
 
 
-def uses(line: Line, sample: int) -> Iterator[Use]:
-    """Say of each epoch that the run has begun where it used a sample, given by its number in the dataset.
+def uses(line: StepHistory, sample: int) -> Iterator[Use]:
+    """Yield where the sample with the given dataset index was used in each epoch that the run has started.
 
     Raises:
-        UsageError: there is no such sample, or nobody but the workers knows the order.
+        UsageError: If the index is out of range or the sample order cannot be recomputed.
     """
-    course = known_order(line)
-    if not 0 <= sample < course.samples:
-        raise UsageError(f"there is no sample {sample}", hint=f"the dataset has 0 to {course.samples - 1}")
-    for epoch in range(-(-line.end // course.steps_an_epoch)):
+    schedule = known_order(line)
+    if not 0 <= sample < schedule.samples:
+        raise UsageError(
+            f"sample index {sample} is out of range", hint=f"valid indices are 0 to {schedule.samples - 1}"
+        )
+    for epoch in range(-(-line.end // schedule.steps_per_epoch)):
         place = sample
-        if course.order == "shuffled":
-            place = permutation.position(sample, course.samples, course.seed, epoch)
+        if schedule.order == "shuffled":
+            place = permutation.position(sample, schedule.samples, schedule.seed, epoch)
         yield _use(line, epoch, place)
 
 
-def known_order(line: Line) -> SampleSchedule:
-    """Return the run's course if its order of samples can be computed; else a UsageError says why not."""
-    course = line.course
-    if course is None:
-        raise UsageError("no worker has told yet how many samples there are", hint="ask again when the run has begun")
-    if course.order in _UNKNOWN:
+def known_order(line: StepHistory) -> SampleSchedule:
+    """Return the run's sample schedule. Raise `UsageError` if its sample order cannot be recomputed."""
+    schedule = line.schedule
+    if schedule is None:
         raise UsageError(
-            f"nobody can tell from the log where a sample was used: {_UNKNOWN[course.order]}",
-            hint="without --sample it says who computed which steps; a sampler can write down what it gives",
+            "no worker has reported the size of the dataset yet", hint="try again after training has started"
         )
-    return course
+    if schedule.order in _UNKNOWN:
+        raise UsageError(
+            f"cannot determine from the event log where a sample was used: {_UNKNOWN[schedule.order]}",
+            hint="omit --sample to list which workers computed which steps, or log the indices in your script",
+        )
+    return schedule
 
 
-def _use(line: Line, epoch: int, position: int) -> Use:
-    assert line.course is not None
-    found = line.course.place_of(epoch, position)
+def _use(line: StepHistory, epoch: int, position: int) -> Use:
+    assert line.schedule is not None
+    found = line.schedule.place_of(epoch, position)
     if found is None:
-        return Use(epoch, missing="left out by drop_last")
+        return Use(epoch, missing="skipped by drop_last")
     step, slot = found
     if line.inherited is not None and step < line.inherited.step:
-        return _use(line.inherited.line, epoch, position)  # whose batches may have been others
+        return _use(line.inherited.line, epoch, position)  # Its batch size may differ.
     span = line.at(step)
     if span is None:
         return Use(epoch, step, slot, missing="no record of this step")

@@ -1,1 +1,1 @@
-"""A run's identity and life: begun, interrupted, going on, ended. Pure."""
+"""The identity and lifecycle of a run. This package performs no I/O."""

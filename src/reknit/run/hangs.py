@@ -16,7 +16,7 @@ from reknit.runtime.formatting import some
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hang:
-    """A collective that does not complete."""
+    """The diagnosis of a collective operation that does not complete, including the rank that probably blocks it."""
 
     rank: int  # The first suspect.
     description: str  # Names all suspects and the evidence.
@@ -24,7 +24,7 @@ class Hang:
 
 
 def find_hang(stalls: Sequence[Stall | None], timeout: float) -> Hang | None:
-    """Return the hang that the ranks' reports show, if any.
+    """Detect whether ranks are stuck in a collective operation, and identify the rank that is probably at fault.
 
     The suspects are the ranks that do not wait in any collective. If all ranks wait, the suspects are the ranks whose
     collective differs from the most common one.
@@ -51,7 +51,7 @@ def find_hang(stalls: Sequence[Stall | None], timeout: float) -> Hang | None:
 
 
 def _mismatch(waiting: dict[int, Stall], seconds: float) -> tuple[list[int], str]:
-    """Return the suspects and a description when every rank waits in a collective."""
+    """Return the ranks that probably cause a hang in which every rank waits in a collective, and a description."""
     calls = {rank: stall.collective for rank, stall in waiting.items()}
     # Some collectives take different shapes on each rank, so shapes only count if nothing else differs.
     if len(set(calls.values())) == 1:

@@ -1,9 +1,8 @@
-"""The life of a run: begun, interrupted, going on, completed, failed, given up. Pure.
+"""The lifecycle of a run, derived from the event log. All functions are pure.
 
-Signals and deaths take nodes away, never the run: it is over when its last step is committed, when it fails, or when
-somebody gives it up. Until then the same command goes on with it, from its newest checkpoint. So whoever comes needs
-the log alone to know what to do: begin a run, take part in one, or hear that it came too late. The whole table is in
-docs/design/services.md.
+Losing nodes does not end a run. A run ends when its last step is committed, when it fails, or when a user stops it.
+Until then, the same command resumes it from its latest checkpoint. A new node thus needs only the event log to decide
+whether to start a run, join one, or exit because the run has ended. See docs/design/membership.md.
 
 Only ring mode continues an interrupted run under the same ID. In the other modes, a new run replaces a run that all
 launchers have left. The module `resume` decides from which checkpoints a new run starts.
@@ -29,244 +28,257 @@ from reknit.events import (
 )
 from reknit.runtime.errors import Unauthorized, UsageError
 
-Phase = Literal["new", "begun", "interrupted", "going on", "completed", "failed", "given up"]
-_ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "stopped": "given up"}
+Phase = Literal["new", "started", "interrupted", "resumed", "completed", "failed", "stopped"]
+_ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "stopped": "stopped"}
 
 
 def is_open(run: str, *, over: bool) -> bool:
-    """True if the newest run that a reader knows of ("": none) is not over. Whoever folds a job's log asks this."""
+    """Return whether a run has been submitted and has not ended. `run` is empty if the job has never run."""
     return bool(run) and not over
 
 
 def begins(event: JobSubmitted, run: str, *, over: bool) -> bool:
-    """True if this submission begins a run: none is open, and it is not the one before, said again."""
+    """Return whether a `JobSubmitted` event starts a new run: none is in progress, and the event is no duplicate."""
     return not is_open(run, over=over) and event.run != run
 
 
 def ends(event: JobFinished, run: str, *, over: bool) -> bool:
-    """True if this ends the open run: the end of another run, or a second one, changes nothing."""
+    """Return whether a `JobFinished` event ends the run in progress. Duplicates and events of other runs do not."""
     return is_open(run, over=over) and event.run == run
 
 
-def is_interrupted(run: str, there: Collection[bool], *, over: bool) -> bool:
-    """True if all nodes have left an open run, or were lost: it goes on when one comes again.
+def is_interrupted(run: str, present: Collection[bool], *, over: bool) -> bool:
+    """Return whether all nodes of an unfinished run have left or were lost. The run resumes when a node joins.
 
-    `there`: of each node that ever took part, whether it does now.
+    `present` holds, for each node that has ever joined, whether it is currently present.
     """
-    return is_open(run, over=over) and bool(there) and not any(there)
+    return is_open(run, over=over) and bool(present) and not any(present)
 
 
-def is_old_news(event: AgentLeft, seq: int, *, lives: bool = False) -> bool:
-    """True if it is the end of an agent before the present one, which joined at `seq` (0: not told, -1: there is none).
+def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False) -> bool:
+    """Return whether a `node.left` event is stale because it refers to an earlier agent of the node.
 
-    What others say of a node of which a process `lives` does not count: they did not know yet that it is there again.
+    `seq` is the stream sequence at which the current agent joined: 0 if unknown, and -1 if there is no agent. If the
+    node has a live process (`has_live_process`), third-party reports of its loss are also stale.
     """
     if 0 < event.joined < seq:
         return True
-    return event.arrival > 0 and ((lives and not event.swept) or seq not in (0, event.arrival))
+    return event.arrival > 0 and ((has_live_process and not event.swept) or seq not in (0, event.arrival))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Part:
-    """What a node had to do with the run."""
+class Participation:
+    """Records when a node joined a run, whether it is still present, and whether it stayed until the end."""
 
-    seq: int  # sequence of its newest arrival
-    there: bool = True  # it has joined and nobody has said that it is gone
-    done: bool = False  # it had nothing more to do when it left: it knows how the run ended
+    seq: int  # Stream sequence of the node's latest join.
+    present: bool = True  # Whether the node has joined and has not been reported as gone.
+    done: bool = False  # Whether the node left after it had seen the end of the run.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class RunLife:
-    """The newest run of a job, as its log tells."""
+class RunState:
+    """The state of a job's latest run, derived from the event log."""
 
-    spec: JobSubmitted | None = None  # its submission, None if the job was never run
-    seq: int = 0  # of the newest submission (0: none): what the next one must name as the last
-    end: JobFinished | None = None  # how it ended, None while it has not
-    parts: Mapping[str, Part] = dataclasses.field(default_factory=dict)  # node -> its part in it
-    identities: frozenset[str] = frozenset()  # what platforms called it, on the nodes that took part
-    pauses: int = 0  # how often all nodes had left or were lost, and one came again
-    scaled: int = 0  # workers that `reknit scale` has asked for last, 0: nobody has
+    spec: JobSubmitted | None = None  # The run's submission; None if the job has never run.
+    seq: int = 0  # Stream sequence of the latest submission, for compare-and-set; 0 if there is none.
+    end: JobFinished | None = None  # The event that ended the run, if any.
+    parts: Mapping[str, Participation] = dataclasses.field(default_factory=dict)  # Participation by node name.
+    identities: frozenset[str] = frozenset()  # The scheduler-assigned run IDs of the participating nodes.
+    pauses: int = 0  # Number of times that the run resumed after all nodes were gone.
+    scaled: int = 0  # Number of workers last requested with `reknit scale`; 0 if it was not used.
     mode: Mode = "ring"
 
     @property
     def run(self) -> str:
-        """Its id, empty if the job was never run."""
+        """The run's ID; empty if the job has never run."""
         return self.spec.run if self.spec is not None else ""
 
     @property
     def open(self) -> bool:
-        """True if a run was begun and is not over."""
+        """Whether the run has been submitted and has not ended."""
         return is_open(self.run, over=self.end is not None)
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """Nodes that joined and did not leave."""
-        return tuple(name for name, part in self.parts.items() if part.there)
+        """The nodes that have joined and have not left."""
+        return tuple(name for name, part in self.parts.items() if part.present)
 
     @property
     def phase(self) -> Phase:
-        """Where it stands, by the log alone: a node that was lost without a word may still count as there."""
+        """The run's lifecycle phase, such as `started`, `interrupted` or `completed`, according to the event log.
+
+        A lost node counts as present until its loss is reported.
+        """
         if self.spec is None:
             return "new"
         if self.end is not None:
             return _ENDS[self.end.outcome]
-        if is_interrupted(self.run, [part.there for part in self.parts.values()], over=False):
+        if is_interrupted(self.run, [part.present for part in self.parts.values()], over=False):
             return "interrupted"
-        return "going on" if self.pauses else "begun"
+        return "resumed" if self.pauses else "started"
 
 
-def read(life: RunLife, event: Event, seq: int) -> RunLife:  # noqa: PLR0911
-    """Take in one event of the job's log, in the log's order; events of other runs change nothing."""
+def read(run_state: RunState, event: Event, seq: int) -> RunState:  # noqa: PLR0911
+    """Return the run's state after one event. Events of other runs have no effect."""
     match event:
         case JobSubmitted():
-            # one that begins nothing is still the last on the log, which the next one must name
-            new = begins(event, life.run, over=life.end is not None)
-            return RunLife(event, seq, mode=event.mode) if new else dataclasses.replace(life, seq=seq)
-        case ModeSelected() if event.run == life.run and life.mode == "undecided":
-            return dataclasses.replace(life, mode=event.mode)
-        case JobFinished() if ends(event, life.run, over=life.end is not None):
-            return dataclasses.replace(life, end=event)
-        case AgentJoined() if life.spec is not None and event.run == life.spec.run:
-            parts = {name: part for name, part in life.parts.items() if name != event.node}
-            named = life.identities | ({event.identity} if event.identity else frozenset())
-            again = life.pauses + (life.phase == "interrupted")
-            return dataclasses.replace(life, parts={**parts, event.node: Part(seq)}, identities=named, pauses=again)
-        case JobScaled() if life.open:
-            return dataclasses.replace(life, scaled=event.workers)
-        case AgentLeft() if (part := life.parts.get(event.node)) is not None and not is_old_news(event, part.seq):
-            left = dataclasses.replace(part, there=False, done=event.done)
-            return dataclasses.replace(life, parts={**life.parts, event.node: left})
-    return life
+            # Even an ignored submission advances the sequence that the next compare-and-set must expect.
+            new = begins(event, run_state.run, over=run_state.end is not None)
+            return RunState(event, seq, mode=event.mode) if new else dataclasses.replace(run_state, seq=seq)
+        case ModeSelected() if event.run == run_state.run and run_state.mode == "undecided":
+            return dataclasses.replace(run_state, mode=event.mode)
+        case JobFinished() if ends(event, run_state.run, over=run_state.end is not None):
+            return dataclasses.replace(run_state, end=event)
+        case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
+            parts = {name: part for name, part in run_state.parts.items() if name != event.node}
+            named = run_state.identities | ({event.identity} if event.identity else frozenset())
+            again = run_state.pauses + (run_state.phase == "interrupted")
+            return dataclasses.replace(
+                run_state, parts={**parts, event.node: Participation(seq)}, identities=named, pauses=again
+            )
+        case JobScaled() if run_state.open:
+            return dataclasses.replace(run_state, scaled=event.workers)
+        case AgentLeft() if (part := run_state.parts.get(event.node)) is not None and not is_stale_leave(
+            event, part.seq
+        ):
+            left = dataclasses.replace(part, present=False, done=event.done)
+            return dataclasses.replace(run_state, parts={**run_state.parts, event.node: left})
+    return run_state
 
 
-def life_of(log: Iterable[Logged]) -> RunLife:
-    """Fold the `job` and `node` events of one job, in log order."""
-    life = RunLife()
+def run_state_of(log: Iterable[Logged]) -> RunState:
+    """Return the state of a job's latest run from its `job` and `node` events, given in log order."""
+    run_state = RunState()
     for stored in log:
-        life = read(life, stored.event, stored.seq)
-    return life
+        run_state = read(run_state, stored.event, stored.seq)
+    return run_state
 
 
-# ------------------------------------------------------------------------------------------------------- who comes
+# --------------------------------------------------------------------------------------------------- Joining nodes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JoiningNode:
-    """A node that was told to run the job."""
+    """A node that is about to start or join a run, with the settings from its `reknit run` command."""
 
-    spec: JobSubmitted  # the submission that it would make
-    node: str  # its name
-    node_asked: bool = False  # a person gave that name; else another may be chosen
-    # what the platform calls the run that it is started for, "" if it does not say; the run's own id: for no other one.
+    spec: JobSubmitted  # The submission that the node would publish.
+    node: str  # The node's name.
+    node_asked: bool = False  # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
+    # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a later run.
     identity: str = ""
     rendezvous: bool = False  # The node found the broker through torchrun's rendezvous flags.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Begin:
-    """Publish this submission, expecting `expect_last` as the last one."""
+    """The decision that a node starts a new run by publishing the job submission `spec`.
+
+    `expect_last` is the sequence number of the previous submission, which prevents two nodes from both starting a run.
+    """
 
     spec: JobSubmitted
     expect_last: int
     obeyed: bool = False  # The platform repeats a command whose `--resume never` has already been applied.
-    gives_up: str = ""  # the open run that is over with it; "": none
+    gives_up: str = ""  # ID of the open run that the new run cancels, if any.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Join:
-    """Take part in this run as the node named; `interrupted`: it stood still, and others may be coming too."""
+    """The decision that a node joins an existing run under the name `node`.
+
+    `interrupted` is True if the run had no nodes left.
+    """
 
     spec: JobSubmitted
     node: str
     interrupted: bool
-    # this many workers are wished for from now on: the command is newer than the last wish; 0: no change
+    # The number of workers to scale to, because the command overrides the previous size; 0 for no change.
     scale: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Late:
-    """The run is over, and this node belonged to it: there is nothing to do."""
+    """The decision to exit without training, because the node's run has already ended."""
 
     end: JobFinished
 
 
-def come(
-    job: str, life: RunLife, comer: JoiningNode, alive: Collection[str], *, attended: bool = True
+def decide_join(
+    job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str], *, attended: bool = True
 ) -> Begin | Join | Late:
-    """Decide what a node does that was told to run a job.
+    """Decide whether a node starts a new run, joins the run in progress, or exits because its run has ended.
 
-    ``alive`` holds the node names that are in use. ``attended`` is False if no launcher takes part in the open run.
+    ``alive`` holds the node names that are in use. ``attended`` is False if no launcher takes part in the current run.
 
     Raises:
-        Unauthorized: the job's secret is another one.
-        UsageError: another job of that name runs, or was interrupted; the node's name is taken; or the job takes no
-            more nodes.
+        Unauthorized: If the node's secret does not match the job's.
+        UsageError: If a job with this name is running or was interrupted with a different command, if the node name is
+            taken, or if the job has its maximum number of nodes.
     """
-    mine, spec = comer.spec, life.spec
+    submitted, spec = joining.spec, run_state.spec
     if spec is None:
-        return Begin(mine, life.seq)
-    same = not first_difference(spec, mine)
-    # the platform repeats the command that began the run: what it wishes was obeyed then
-    repeated = same and comer.identity in life.identities and mine.fresh == spec.fresh
-    wishes = not repeated and (mine.fresh or mine.resume)
-    obeyed = repeated and mine.fresh
-    ring = life.mode == "ring"
-    if life.end is not None:
-        completed = life.end.outcome == "completed"
-        cut_off = ring and same and not wishes and _was_cut_off(life, comer.node)
-        late = comer.identity == spec.run or (completed and (repeated or cut_off))
-        return Late(life.end) if late else Begin(mine, life.seq, obeyed=obeyed and not completed)
+        return Begin(submitted, run_state.seq)
+    same = not first_difference(spec, submitted)
+    # If the scheduler repeats the command that started the run, its `--resume` option has already been applied.
+    repeated = same and joining.identity in run_state.identities and submitted.fresh == spec.fresh
+    has_resume_option = not repeated and (submitted.fresh or submitted.resume)
+    obeyed = repeated and submitted.fresh
+    ring = run_state.mode == "ring"
+    if run_state.end is not None:
+        completed = run_state.end.outcome == "completed"
+        cut_off = ring and same and not has_resume_option and _was_cut_off(run_state, joining.node)
+        late = joining.identity == spec.run or (completed and (repeated or cut_off))
+        return Late(run_state.end) if late else Begin(submitted, run_state.seq, obeyed=obeyed and not completed)
     if not ring and not attended:
-        return Begin(mine, life.seq, obeyed=obeyed, gives_up=spec.run)
-    if spec.secret_check and spec.secret_check != mine.secret_check:
+        return Begin(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
+    if spec.secret_check and spec.secret_check != submitted.secret_check:
         raise Unauthorized(
-            f"this node's secret is not the one of job {job!r}",
-            hint="give all nodes the same --secret-file (the first node's is the file `secret` in the job's folder)",
+            f"this node's secret does not match the secret of job {job!r}",
+            hint="pass the same --secret-file on all nodes; the first node stores its secret in the file `secret` in "
+            "the job's directory",
         )
-    if ring and wishes and life.parts and not alive:
-        return Begin(mine, life.seq, gives_up=spec.run)
-    like_torchrun = comer.rendezvous and not ring
+    if ring and has_resume_option and run_state.parts and not alive:
+        return Begin(submitted, run_state.seq, gives_up=spec.run)
+    like_torchrun = joining.rendezvous and not ring
     if not same and not like_torchrun:
-        raise _another(job, life, mine, alive)
-    interrupted = ring and (life.phase == "interrupted" or (not alive and bool(life.parts)))
-    # (of several nodes each says its own number only)
+        raise _conflict_error(job, run_state, submitted, alive)
+    interrupted = ring and (run_state.phase == "interrupted" or (not alive and bool(run_state.parts)))
+    # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale the job.
     newer = interrupted and not repeated and spec.max_nodes == 1
-    wanted = mine.nproc_per_node if mine.nproc_per_node != (life.scaled or spec.nproc_per_node) else 0
-    node = _name(job, comer, alive)
-    if not like_torchrun and not (life.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
+    wanted = submitted.nproc_per_node if submitted.nproc_per_node != (run_state.scaled or spec.nproc_per_node) else 0
+    node = _name(job, joining, alive)
+    if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
         _check_capacity(job, spec, alive)
     return Join(spec, node, interrupted, wanted if newer else 0)
 
 
-def _was_cut_off(life: RunLife, node: str) -> bool:
-    """True if a node may be one that left or was lost before the end, or stands in for one: it asks for no new run."""
-    part = life.parts.get(node)
-    return not (part is not None and part.done) and any(not part.done for part in life.parts.values())
+def _was_cut_off(run_state: RunState, node: str) -> bool:
+    """Return whether the node may be one that left before the run ended, or a replacement for such a node."""
+    part = run_state.parts.get(node)
+    return not (part is not None and part.done) and any(not part.done for part in run_state.parts.values())
 
 
-def _another(job: str, life: RunLife, mine: JobSubmitted, alive: Collection[str]) -> UsageError:
-    assert life.spec is not None
-    different = first_difference(life.spec, mine)
+def _conflict_error(job: str, run_state: RunState, submitted: JobSubmitted, alive: Collection[str]) -> UsageError:
+    assert run_state.spec is not None
+    different = first_difference(run_state.spec, submitted)
     if alive:
         return UsageError(
-            f"job {job!r} runs on {', '.join(sorted(alive))} with another {different}",
-            hint=f"give another name with --job, or end it first: reknit stop --job {job}",
+            f"job {job!r} is already running on {', '.join(sorted(alive))} with a different {different}",
+            hint=f"choose another name with --job, or stop the job first: reknit stop --job {job}",
         )
     return UsageError(
-        f"job {job!r} was interrupted and is not finished, with another {different}",
+        f"job {job!r} has an interrupted run with a different {different}",
         hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
         "or choose another name with --job",
     )
 
 
-def _name(job: str, comer: JoiningNode, alive: Collection[str]) -> str:
-    """The name under which the node takes part."""
-    node = comer.node
+def _name(job: str, joining: JoiningNode, alive: Collection[str]) -> str:
+    """Return a unique name for a joining node, adding a numeric suffix if its default name is taken."""
+    node = joining.node
     if node in alive:
-        if comer.node_asked:
-            raise UsageError(
-                f"node {node!r} takes part in job {job!r} already", hint="give this one another name with --node"
-            )
+        if joining.node_asked:
+            raise UsageError(f"job {job!r} already has a node named {node!r}", hint="choose another name with --node")
         number = 2
         while f"{node}-{number}" in alive:
             number += 1
@@ -275,44 +287,43 @@ def _name(job: str, comer: JoiningNode, alive: Collection[str]) -> str:
 
 
 def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> None:
-    # the only node of a job has its spares itself
+    # A single-node job runs its spares on that node.
     more = -(-spec.spares // max(1, spec.nproc_per_node)) if spec.max_nodes > 1 else 0
-    most = spec.max_nodes + more
-    if len(alive) >= most:
+    limit = spec.max_nodes + more
+    if len(alive) >= limit:
         raise UsageError(
-            f"job {job!r} takes no more nodes: {len(alive)} of {most} take part ({', '.join(sorted(alive))})",
-            hint="submit it with a higher maximum: --nnodes MIN:MAX",
+            f"job {job!r} is full: {len(alive)} of {limit} nodes have joined ({', '.join(sorted(alive))})",
+            hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
         )
 
 
-def first_difference(theirs: JobSubmitted, mine: JobSubmitted) -> str:
-    """The first thing in which two submissions of one job differ, in words; empty if they fit."""
-    if _base(theirs.script) != _base(mine.script):
-        return f"script: {_base(theirs.script)} there, {_base(mine.script)} here"
-    for i, (there, here) in enumerate(itertools.zip_longest(theirs.args, mine.args)):
-        if there != here:
-            said = ["nothing" if arg is None else repr(arg) for arg in (there, here)]
-            return f"argument {i + 1} of the script: {said[0]} there, {said[1]} here"
-    if theirs.slots != mine.slots:
-        return f"number of slots: {theirs.slots} there, {mine.slots} here"
-    # of a job's folder the submission names the checkpoint in it
-    if theirs.init_from and mine.init_from and _base(mine.init_from) not in theirs.init_from.split("/"):
-        return f"--init-from: {theirs.init_from} there, {mine.init_from} here"
+def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
+    """Describe how a new command's script or arguments differ from the existing job's; empty if they match."""
+    if _base(existing.script) != _base(submitted.script):
+        return f"script: {_base(existing.script)} in the job, {_base(submitted.script)} in this command"
+    for i, (job_arg, command_arg) in enumerate(itertools.zip_longest(existing.args, submitted.args)):
+        if job_arg != command_arg:
+            shown = ["nothing" if arg is None else repr(arg) for arg in (job_arg, command_arg)]
+            return f"script argument {i + 1}: {shown[0]} in the job, {shown[1]} in this command"
+    if existing.slots != submitted.slots:
+        return f"number of slots: {existing.slots} in the job, {submitted.slots} in this command"
+    # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that directory.
+    if existing.init_from and submitted.init_from and _base(submitted.init_from) not in existing.init_from.split("/"):
+        return f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
     return ""
 
 
 def _base(script: str) -> str:
-    # the same script may lie elsewhere on another machine
+    # The same script may have a different path on another machine.
     return script.rpartition("/")[2]
 
 
 def identity(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
-    """Return what the platform calls the run that this process is started for, "" if it does not say.
+    """Return the scheduler-assigned ID of the run that this process belongs to; empty if there is none.
 
-    `given`: `--run-id` or REKNIT_RUN_ID; a Kubernetes Job hands its uid over in that variable. A Slurm job that is
-    requeued keeps its id, and its steps are counted from 0 again: so one that was completed before is not run a second
-    time. An array's tasks have an id each. Whoever types a command in a shell within such a job means a new run each
-    time, so there only what was given counts.
+    `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its UID. A requeued Slurm
+    job keeps its ID and counts its steps from 0 again, so a completed step is not repeated. Each task of a Slurm array
+    has its own ID. A command that is typed at a terminal always means a new run, so only `given` applies there.
     """
     if given or at_terminal:
         return given

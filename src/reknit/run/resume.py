@@ -13,11 +13,14 @@ import msgspec
 from reknit.events import JobSubmitted
 from reknit.runtime.errors import UsageError
 
-from .lifecycle import RunLife, first_difference
+from .lifecycle import RunState, first_difference
 
 
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The latest run that was started in a job's checkpoint directory. The fields are those of ``JobSubmitted``."""
+    """The ID and command of a job's latest run, stored next to its checkpoints so that the run can be resumed.
+
+    The fields are those of ``JobSubmitted``.
+    """
 
     run: str
     script: str
@@ -30,26 +33,29 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, spec: JobSubmitted) -> RunRecord:
-        """Return the record of a run that has not completed."""
+        """Create the record to store next to the checkpoints for a newly submitted run."""
         return msgspec.convert(spec, cls, from_attributes=True)
 
     @property
     def runs(self) -> tuple[str, ...]:
-        """This run, followed by the run that it resumed, if any."""
+        """The ID of this run, followed by the ID of the run that it resumed, if any."""
         return tuple(filter(None, (self.run, self.resume_run)))
 
 
-def is_outdated(life: RunLife, record: RunRecord | None) -> bool:
-    """Return True if a launcher with a different event log has started a run after the one in this event log."""
-    return record is not None and record.run != life.run
+def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
+    """Return whether the checkpoint directory records a different latest run than the event log does.
+
+    This happens if a launcher with another event log has started a run in the meantime.
+    """
+    return record is not None and record.run != run_state.run
 
 
-def previous_run(life: RunLife, record: RunRecord | None) -> RunRecord | None:
-    """Return the job's latest run. The record takes precedence over the event log if they name different runs."""
-    if life.spec is None or is_outdated(life, record):
+def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | None:
+    """Return the job's latest run. If the checkpoint directory and the event log disagree, the directory is used."""
+    if run_state.spec is None or is_outdated(run_state, record):
         return record
-    completed = life.phase == "completed" or (record is not None and record.completed)
-    return msgspec.structs.replace(RunRecord.of(life.spec), completed=completed)
+    completed = run_state.phase == "completed" or (record is not None and record.completed)
+    return msgspec.structs.replace(RunRecord.of(run_state.spec), completed=completed)
 
 
 def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]) -> str:

@@ -1,8 +1,8 @@
-"""Closing a ring over dead members while no new world comes: what an agent tells, and whom a worker leaves out. Pure.
+"""Decides which dead workers the all-reduce ring may bypass while the control plane is unavailable.
 
-A repaired ring is its world's ring, in the same generation, without members that are certain to have died in it. All
-others must take part. So it can commit a step only where the whole ring could have, had they lived: never beside
-another one. docs/membership.md has the argument, tests/simulation/test_ring_repair.py tries it.
+A repaired ring keeps its generation, and omits only members that certainly died in that generation. All other members
+must take part. It can therefore commit a step only if the full ring could have done so, which rules out split brain.
+docs/design/membership.md has the full argument, and tests/simulation/test_ring_repair.py tests it.
 """
 
 from __future__ import annotations
@@ -14,26 +14,32 @@ import xxhash
 
 from reknit.events import WorldChanged
 
-PURPOSE = "deaths"  # of the connection over which an agent tells a worker
+PURPOSE = "deaths"  # The purpose of the connection over which an agent reports deaths to a worker.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Death:
-    """A worker's process was reaped by its agent."""
+    """An agent's confirmation that a worker process has exited."""
 
     worker: str
     pid: int
-    generation: int  # the last one whose ring it has begun to link, 0 if none
+    generation: int  # The last generation whose ring the worker started to connect; 0 if there is none.
 
 
-def left_out(world: WorldChanged, deaths: Collection[Death], min_nodes: int) -> tuple[str, ...]:
-    """Return the members that the ring of this world is closed over, in ring order; () if it has to wait."""
-    # dead or alive, a worker counts for one generation: else two worlds that share it could both go on without it
+def bypassed_members(world: WorldChanged, deaths: Collection[Death], min_nodes: int) -> tuple[str, ...]:
+    """Return the dead workers that the all-reduce ring may skip without waiting for the control plane.
+
+    The result is in ring order. It is empty if fewer than `min_nodes` nodes would remain.
+    """
+    # A worker counts for only one generation. Otherwise two generations could both continue without it.
     ended = {(death.worker, death.pid) for death in deaths if death.generation == world.generation}
     dead = tuple(m.worker for m in world.members if (m.worker, m.pid) in ended)
     return dead if len({m.node for m in world.members if m.worker not in dead}) >= min_nodes else ()
 
 
 def name_in_ring(worker: str, without: tuple[str, ...]) -> str:
-    """Return what a worker calls itself when it links: neighbours that leave out different members do not meet."""
+    """Return the name that a worker presents to its neighbors when the ring is rebuilt without dead workers.
+
+    The name includes a hash of the dead workers, so that only workers that agree on them can connect.
+    """
     return f"{worker}/{xxhash.xxh3_64_hexdigest(' '.join(without).encode())}" if without else worker

@@ -23,7 +23,7 @@ TESTED_VERSIONS = ((2, 13),)
 _DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")  # For gloo and for NCCL.
 
 WRAPPER_PREFIXES = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
-"""What ``torch.compile``, FSDP and activation checkpointing insert into the names of parameters."""
+"""The prefixes that ``torch.compile``, FSDP and activation checkpointing insert into parameter names."""
 
 DCP_METADATA_GLOBALS = {
     "collections": ("OrderedDict",),
@@ -48,7 +48,7 @@ DCP_METADATA_GLOBALS = {
 
 
 def tensor_version(tensor: torch.Tensor) -> int:
-    """Return how often a tensor was modified in place, or 0 for an inference tensor, which does not count that."""
+    """Return a tensor's version counter, which in-place operations increment, or 0 for an inference tensor."""
     try:
         return tensor._version
     except RuntimeError:
@@ -56,12 +56,12 @@ def tensor_version(tensor: torch.Tensor) -> int:
 
 
 def zero_all(tensors: list[torch.Tensor]) -> None:
-    """Set several tensors to zero with one call."""
+    """Fill a list of tensors with zeros in place, using ``torch._foreach_zero_``."""
     sys.modules["torch"]._foreach_zero_(tensors)
 
 
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], *, non_blocking: bool = False) -> None:
-    """Copy several tensors with one call."""
+    """Copy each tensor in ``sources`` into the corresponding tensor in ``targets``, using ``torch._foreach_copy_``."""
     sys.modules["torch"]._foreach_copy_(targets, sources, non_blocking=non_blocking)
 
 
@@ -112,7 +112,7 @@ def set_state_dict_metadata(state: Any, metadata: Any) -> None:
 
 
 def exception_wrapper() -> Any:
-    """Return the class in which loader processes send the current exception to the main process."""
+    """Return the class that ``DataLoader`` workers use to send an exception to the main process."""
     return importlib.import_module("torch._utils").ExceptionWrapper
 
 
@@ -140,12 +140,18 @@ def worker_info(info: Any) -> Iterator[None]:
 
 
 def collective_counters() -> list[dict[str, Any]]:
-    """Return counters that change whenever a collective starts or completes. Takes microseconds."""
+    """Return the flight recorder's counters, which change whenever a collective starts or completes.
+
+    This call takes only microseconds.
+    """
     return [counters for dump in _dumps(entries=False) for counters in dump.get("pg_status", {}).values()]
 
 
 def oldest_pending_collective() -> tuple[str, str] | None:
-    """Return the description and input shapes of the oldest incomplete collective. Takes about 0.1 s."""
+    """Return the description and input shapes of the oldest incomplete collective, or None if there is none.
+
+    This call reads PyTorch's flight recorder and takes about 0.1 seconds.
+    """
     entries = [entry for dump in _dumps(entries=True) for entry in dump.get("entries", ())]
     pending = [entry for entry in entries if not entry["retired"] and not entry["is_p2p"]]
     if not pending:

@@ -1,11 +1,12 @@
-"""Files that are whole and on disk under their name, or not there: temp name, write, fsync, rename, fsync directory.
+"""Atomic, durable file writes: write a temporary file, fsync it, rename it, and fsync the directory.
 
-    with DurableFile(path) as file:      # an exception inside removes the temp file and leaves `path` as it was
+Example::
+
+    with DurableFile(path) as file:  # On an exception, `path` is left unchanged.
         file.write(header)
         file.write(body)
 
-Writes go straight to the descriptor. A buffered file that is fsynced before it is flushed is durable at size 0, which
-is how several checkpoint writers lose their metadata in a power cut.
+Writes are unbuffered, because fsync does not persist data that is still in a user-space buffer.
 """
 
 from __future__ import annotations
@@ -18,39 +19,42 @@ from pathlib import Path
 from types import TracebackType
 
 TEMP_SUFFIX = ".tmp"
-PAGE = 4096  # what goes past the kernel's cache begins and ends at multiples of so many bytes
-_PIECE = 8 * 1024 * 1024
+PAGE = 4096  # Alignment in bytes that direct I/O requires.
+_MAX_WRITE = 8 * 1024 * 1024
 
 
 class DurableFile:
-    """One file being written; under `path` when the block ends, without a trace if that is by an exception.
+    """A context manager that writes a file atomically and durably, and leaves nothing behind on an exception.
 
-    `direct`: whole pages go past the kernel's cache, where file system and memory allow it. That takes a third of the
-    processor time, and pushes out nothing that others read; whoever reads the file soon is better served without.
+    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. That takes a third of the CPU time and
+    evicts no cached data, but makes reading the file soon afterward slower.
     """
 
     def __init__(self, path: Path, mode: int = 0o644, *, direct: bool = False) -> None:
-        self.path = path  # the final name
-        # the name until then
+        self.path = path  # The final path.
+        # The temporary path that is written first.
         self.temp = path.with_name(f".{path.name}.{os.getpid()}{TEMP_SUFFIX}")
-        self.written = 0  # bytes so far
+        self.written = 0  # Number of bytes written so far.
         self._direct = direct
         self._fd = os.open(self.temp, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
 
     def write(self, data: memoryview | bytes) -> None:
-        """Append bytes."""
+        """Append bytes to the file."""
         view = memoryview(data).cast("B")
         if self._direct:
-            view = view[self._write_past_cache(view[: len(view) // PAGE * PAGE]) :]
+            view = view[self._write_direct(view[: len(view) // PAGE * PAGE]) :]
         while view:
-            count = os.write(self._fd, view[:_PIECE])
+            count = os.write(self._fd, view[:_MAX_WRITE])
             if count == 0:
-                raise OSError(errno.EIO, "nothing was written", str(self.temp))
+                raise OSError(errno.EIO, "write() returned 0 bytes", str(self.temp))
             view = view[count:]
             self.written += count
 
-    def _write_past_cache(self, pages: memoryview) -> int:
-        """Return how many bytes could be written so: none, if they lie otherwise than the disk wants them."""
+    def _write_direct(self, pages: memoryview) -> int:
+        """Write whole pages to the file with `O_DIRECT`.
+
+        Return the number of bytes written, or 0 if they are unaligned.
+        """
         if not pages or self.written % PAGE:
             return 0
         try:
@@ -88,12 +92,12 @@ class DurableFile:
         sync_directory(self.path.parent)
 
     def _discard(self) -> None:
-        with contextlib.suppress(OSError):  # the first error is the one to tell
+        with contextlib.suppress(OSError):  # Do not mask the original error.
             self.temp.unlink()
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in a directory durable: files renamed into it, created or removed."""
+    """Fsync a directory, which makes the creation, renaming and removal of its entries durable."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -102,7 +106,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def make_directory(directory: Path, mode: int = 0o777) -> None:
-    """Create a directory and its missing parents, each durable in its own parent."""
+    """Create a directory and its missing parents, and fsync the parent of each."""
     missing = []
     while not directory.is_dir():
         missing.append(directory)
@@ -115,9 +119,13 @@ def make_directory(directory: Path, mode: int = 0o777) -> None:
 
 
 def own_directory(directory: Path) -> Path:
-    """Make a directory for this user alone, in a place like /tmp; an OSError if somebody else was there first."""
+    """Create a private directory in a shared location such as /tmp.
+
+    Raises:
+        OSError: If the path already exists and another user owns it or can write to it.
+    """
     directory.mkdir(0o700, exist_ok=True)
     found = directory.lstat()
-    if found.st_uid != os.geteuid() or found.st_mode & 0o022:  # a link has all of these bits
-        raise PermissionError(errno.EPERM, "others can write to it", str(directory))
+    if found.st_uid != os.geteuid() or found.st_mode & 0o022:  # This also rejects symbolic links.
+        raise PermissionError(errno.EPERM, "the directory is writable by other users", str(directory))
     return directory

@@ -1,4 +1,4 @@
-"""Tasks that run beside whoever started them: asyncio itself keeps no hold of a task, so one may vanish halfway."""
+"""Holds references to background asyncio tasks, which could otherwise be garbage collected while they run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Self
 
 
 class Tasks:
-    """Keeps tasks until they are done; what they raise is their own business."""
+    """A set of running asyncio tasks that can be cancelled together. Each task handles its own exceptions."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()
@@ -20,18 +20,18 @@ class Tasks:
         await self.stop()
 
     def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Begin something on the running loop; returns at once."""
+        """Start a coroutine as a task on the running event loop."""
         task = asyncio.create_task(work)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return task
 
     def cancel(self) -> None:
-        """Ask all that run to end."""
+        """Request cancellation of all running tasks."""
         for task in self._running:
             task.cancel()
 
     async def stop(self) -> None:
-        """End all that run."""
+        """Cancel all running tasks and wait for them to finish."""
         self.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)

@@ -1,8 +1,13 @@
-"""One class a cause, each with its exit code and the next thing to do; one place turns them into exits.
+"""reknit's exception classes. Each has an exit code, and each instance can carry a hint for the user.
 
-Exit codes: 0 done, 1 the run failed, 2 wrong usage or input, 75 the control plane cannot be reached (sysexits'
-EX_TEMPFAIL: trying again may help), 77 it is there and refuses our credentials or secret (EX_NOPERM: it cannot), 130
-interrupted, 143 terminated.
+The exit codes are:
+
+* 0: success.
+* 1: the run failed.
+* 2: invalid usage or input.
+* 75 (`EX_TEMPFAIL`): the control plane or the object store is unreachable, so a retry may help.
+* 77 (`EX_NOPERM`): the credentials or the job's secret were rejected.
+* 130 and 143: interrupted by SIGINT or terminated by SIGTERM.
 """
 
 from __future__ import annotations
@@ -11,32 +16,32 @@ import contextlib
 from collections.abc import Iterator
 
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError)
-"""What code runs into that reads foreign data of another form than it expects, or nested too deep."""
+"""The exceptions that parsing code can raise on untrusted data that is malformed or nested too deeply."""
 
 RESTART_MODE_HINT = (
-    "Restart mode runs such a script: start it without --ring, and use the library's own Trainer or torch's "
+    "Restart mode supports this script: start it without --ring, and use the library's own Trainer or torch's "
     "DistributedDataParallel instead of reknit's Trainer or reknit.join()."
 )
 
 
 class ReknitError(Exception):
-    """Base of all errors that reknit raises on purpose.
+    """Base class of all exceptions that reknit raises deliberately.
 
     Attributes:
-        exit_code: what the command line exits with.
+        exit_code: The exit code of the CLI for this error.
     """
 
     exit_code = 1
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
-        self.hint = hint  # the next thing to do, one sentence, or empty
+        self.hint = hint  # One sentence that tells the user what to do next, or empty.
         if hint:
-            self.add_note(f"hint: {hint}")  # where it is shown as a traceback
+            self.add_note(f"hint: {hint}")  # Makes the hint appear in tracebacks.
 
 
 class UsageError(ReknitError):
-    """Wrong flags, wrong input, a file that does not exist, a name that is not allowed."""
+    """A flag, argument, file or name that the user provided is invalid."""
 
     exit_code = 2
 
@@ -49,65 +54,71 @@ class UnsupportedInRingMode(UsageError):
 
 
 class RunFailed(ReknitError):
-    """The run itself failed: the script raised, the restart budget is spent."""
+    """The training run failed, for example because the script raised or the restart limit was reached."""
 
     exit_code = 1
 
 
 class ControlPlaneUnreachable(ReknitError):
-    """The broker or a service does not answer."""
+    """The broker or a service did not respond."""
 
     exit_code = 75
 
 
 class Unauthorized(ControlPlaneUnreachable):
-    """The broker or the job refused our credentials; final, never retried."""
+    """The broker or the job rejected the credentials. This error is never retried."""
 
     exit_code = 77
 
 
 class WireError(ReknitError):
-    """Bytes that do not decode to what they should be."""
+    """A message or file could not be decoded."""
 
 
 class StaleGeneration(ReknitError):
-    """Something of a past generation was refused (fencing)."""
+    """Raised when an operation is rejected because the job's set of workers has changed since it was issued."""
 
 
 class StaleWorld(ReknitError):
-    """Compare-and-set on the world log lost: somebody appended first."""
+    """A compare-and-set publish to the event log failed because another client published first."""
 
 
 class RefusedByJob(ReknitError):
-    """The job does not let this worker in; the reason names the first difference."""
+    """Raised when a worker is not admitted to a job. The message describes how it differs from the other workers."""
 
 
 class StateError(ReknitError):
-    """Tracked state cannot be taken or put: an object of a kind that cannot travel, a shape that does not fit."""
+    """Training state could not be saved or loaded, for example due to an unsupported type or a shape mismatch."""
 
 
 class ShardsFailed(ReknitError):
-    """Some shards of a lease were set aside, after as many failures as it allows; all others are done."""
+    """Raised when some work items (shards) of `reknit.lease` fail on every attempt, after all others are processed."""
 
 
 class NotFinite(ReknitError, RuntimeError):
-    """The gradients hold NaN or Inf, and the script asked for an error then; a RuntimeError as torch's own."""
+    """Raised when gradients contain NaN or Inf and the script has requested an error in that case.
+
+    As in PyTorch, this exception is a `RuntimeError`.
+    """
 
 
 class CheckpointError(ReknitError):
-    """A checkpoint cannot be written, does not verify, or does not exist."""
+    """A checkpoint could not be written, failed verification, or does not exist."""
 
 
 class StoreUnreachable(ReknitError):
-    """The object store with the checkpoints does not answer, or refuses us: nothing is known of what lies there."""
+    """The object store that holds the checkpoints did not respond or denied access."""
 
     exit_code = 75
 
 
 @contextlib.contextmanager
 def parsing(what: str) -> Iterator[None]:
-    """Turn `MALFORMED` into a WireError; also as a decorator."""
+    """A context manager or decorator that raises `WireError` if the enclosed code fails to parse malformed data.
+
+    `what` describes the data in the error message.
+    """
     try:
         yield
     except MALFORMED as error:
-        raise WireError(f"{what} does not fit ({type(error).__name__}: {error})") from error
+        raise WireError(f"{what} is malformed ({type(error).__name__}: {error})") from error

@@ -1,4 +1,4 @@
-"""Large runs of memory for states."""
+"""Allocates large memory buffers for training state."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ import numpy as np
 import numpy.typing as npt
 
 Buffer = npt.NDArray[np.uint8]
-"""A flat byte buffer: of one slot, of one result, of a state."""
+"""A flat byte buffer, such as a micro-batch's gradients, an all-reduce result or a serialized state."""
 
-_WIPE_ON_FORK = 18  # MADV_WIPEONFORK; the mmap module has no name for it
+_WIPE_ON_FORK = 18  # MADV_WIPEONFORK, which the mmap module does not define.
 
 
 def anonymous(size: int) -> mmap.mmap:
-    """Return memory for a state: in huge pages where the system has them, and empty in children that the script forks.
+    """Allocate an anonymous buffer that uses huge pages if available and is not inherited by forked children.
 
-    Touching 300 MB of it was measured to take 30 ms, of shared anonymous memory 260 to 340 ms. A child that merely
-    inherited it would make the first write to each page here a copy, and hold the old one.
+    Touching 300 MB of this memory was measured at 30 ms, compared with 260 to 340 ms for shared anonymous memory. If a
+    child inherited the buffer, each page would be copied on the parent's next write.
 
     Raises:
-        OSError: there is no room.
+        OSError: If the memory cannot be allocated.
     """
     memory = mmap.mmap(-1, max(1, size), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     try:
         memory.madvise(_WIPE_ON_FORK)
-    except OSError:  # a kernel before 4.14
+    except OSError:  # Linux before 4.14.
         return mmap.mmap(-1, max(1, size))
-    with contextlib.suppress(OSError):  # a kernel without huge pages
+    with contextlib.suppress(OSError):  # The kernel may not support huge pages.
         memory.madvise(mmap.MADV_HUGEPAGE)
     return memory

@@ -1,7 +1,8 @@
-"""Logging: one line a record on stderr, for people, or JSON when REKNIT_LOG_FORMAT=json.
+"""Structured logging to stderr, as one line of text per record or as JSON if `REKNIT_LOG_FORMAT=json`.
 
-Used like this: `_log = log.get("bus")`, then `_log.warning("bad message", subject=subject)`. Works before `setup`,
-which only adds what every record of the process says. REKNIT_LOG_LEVEL (debug, info, warning, error) is read at import.
+Create a logger with `_log = log.get("bus")`, and call it like `_log.warning("invalid message", subject=subject)`.
+Logging works without `setup`, which only adds process-wide fields. `REKNIT_LOG_LEVEL` (debug, info, warning or error)
+is read at import.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import structlog  # noqa: E402
 
 random.setstate(_random_state)
 IMPORTED_RICH = not _had_rich
-"""Whether rich was first imported here, so that its random draw has been undone."""
+"""Whether this module was the first to import `rich`, whose effect on the `random` state it has reverted."""
 
 FORMAT = "REKNIT_LOG_FORMAT"
 LEVEL = "REKNIT_LOG_LEVEL"
@@ -30,12 +31,12 @@ _Record = MutableMapping[str, Any]
 
 
 def get(part: str) -> structlog.typing.FilteringBoundLogger:
-    """Return the logger of one part of the program."""
+    """Return the logger for a component of reknit."""
     return cast("structlog.typing.FilteringBoundLogger", structlog.get_logger(part=part))
 
 
 def setup(service: str, **fields: str) -> None:
-    """Name the process: `service` and the fields stand in every record from now on."""
+    """Add the service name and the given fields to all later log records of this process."""
     structlog.contextvars.clear_contextvars()
     _process.clear()
     _process.update({"service": service, **fields})
@@ -51,15 +52,15 @@ def _add_process(_logger: Any, _method: str, record: _Record) -> _Record:
 
 
 def _short_exception(_logger: Any, _method: str, record: _Record) -> _Record:
-    """Turn exc_info into one line: class, text and the innermost places; the whole traceback only in JSON."""
+    """Replace `exc_info` with the exception's summary and innermost frames. JSON logs also get the traceback."""
     info = record.pop("exc_info", None)
     if not info:
         return record
     error = info if isinstance(info, BaseException) else sys.exc_info()[1]
     if error is not None:
-        places = traceback.extract_tb(error.__traceback__)[-_FRAMES:]
+        frames = traceback.extract_tb(error.__traceback__)[-_FRAMES:]
         record["error"] = f"{type(error).__name__}: {error}"
-        record["at"] = " > ".join(f"{os.path.basename(p.filename)}:{p.lineno} {p.name}" for p in places)  # noqa: PTH119
+        record["at"] = " > ".join(f"{os.path.basename(p.filename)}:{p.lineno} {p.name}" for p in frames)  # noqa: PTH119
         if _json():
             record["traceback"] = "".join(traceback.format_exception(error))
     return record
@@ -90,12 +91,12 @@ def _render(logger: Any, method: str, record: _Record) -> str:
 
 
 def _to_stderr(*_args: Any) -> structlog.WriteLogger:
-    # Looked up at each use: a test, a daemon or a fork may have put another file there.
+    # Look up sys.stderr on each use, because a test or a forked process may have replaced it.
     return structlog.WriteLogger(sys.stderr)
 
 
 def apply_level() -> None:
-    """Apply the level in the environment. The CLI calls this again after it has exported its settings."""
+    """Set the log level from the `REKNIT_LOG_LEVEL` environment variable."""
     level = logging.getLevelNamesMapping().get(os.environ.get(LEVEL, "info").upper(), logging.INFO)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(level))
 

@@ -1,8 +1,7 @@
-"""Bytes on every wire: msgpack. The only module of the project that imports msgpack.
+"""The msgpack codec for all network messages. This is the only module that imports msgpack.
 
-`encode(struct)` / `decode(bytes, type)` for events and records, `pack` / `unpack` for plain values (ring control
-frames, state skeletons). Decoding never runs code and never trusts sizes: a wrong type is a `WireError` that names
-the path inside the message.
+Use `encode` and `decode` for typed structs such as events, and `pack` and `unpack` for plain values. Decoding never
+executes code or trusts declared sizes. Invalid input raises `WireError` with the path of the offending field.
 """
 
 from __future__ import annotations
@@ -18,43 +17,43 @@ from .errors import WireError
 from .non_utf8_text import BYTES
 
 T = TypeVar("T")
-LARGE = 4096  # bytes from which on a message is worth deflating
-LARGEST = 64 * 1024 * 1024  # bytes that a message may have once it is inflated
-_DEFLATED = b"\x78"  # first byte of every deflated message; in msgpack it would be the number 120, and so no struct
+LARGE = 4096  # Minimum size in bytes at which a message is compressed.
+LARGEST = 64 * 1024 * 1024  # Maximum size in bytes of a decompressed message.
+_DEFLATED = b"\x78"  # First byte of zlib data. In msgpack it is the integer 120, so no struct starts with it.
 
 
 def pack(value: Any) -> bytes:
-    """Pack plain values (None, bool, int, float, str, bytes, list, tuple, dict) to msgpack bytes."""
+    """Serialize plain values (None, bool, int, float, str, bytes, list, tuple, dict) as msgpack."""
     try:
         return bytes(msgpack.packb(value, use_bin_type=True))
-    except UnicodeEncodeError:  # it holds a file's name or an argument that is no UTF-8
+    except UnicodeEncodeError:  # The value contains a file name or argument that is not valid UTF-8.
         return bytes(msgpack.packb(value, use_bin_type=True, unicode_errors=BYTES))
 
 
 def unpack(data: bytes | memoryview) -> Any:
-    """Unpack one msgpack value; lists come back as lists, keys may be of any hashable plain type; else a WireError."""
+    """Deserialize one msgpack value, with arrays as lists. Raise `WireError` if the data is invalid."""
     try:
         try:
             return msgpack.unpackb(data, raw=False, strict_map_key=False)
         except UnicodeDecodeError:
             return msgpack.unpackb(data, raw=False, strict_map_key=False, unicode_errors=BYTES)
-    except Exception as error:  # msgpack raises half a dozen unrelated classes for bad bytes
+    except Exception as error:  # msgpack raises several unrelated exception types for invalid data.
         raise WireError(f"not a msgpack message ({type(error).__name__}: {error})") from error
 
 
 def encode(value: Any) -> bytes:
-    """Encode a struct of `events`, or any msgspec struct or dataclass."""
+    """Serialize a dataclass or a msgspec struct, such as an event, as msgpack."""
     return pack(plain(value))
 
 
 def decode(data: bytes | memoryview, kind: type[T] | Any) -> T:
-    """Decode bytes into `kind`, a struct or a union of tagged ones; a WireError names the path of what does not fit."""
+    """Deserialize a struct or tagged union of type `kind`. Raise `WireError` if the data does not match it."""
     result: T
     try:
-        # in one go, a tenth of the time: services hear thousands of heartbeats a second
+        # The fast path takes a tenth of the time, and services decode thousands of heartbeats per second.
         result = _decoder(kind).decode(data)  # type: ignore[arg-type]  # every type is hashable
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        result = typed(unpack(data), kind)  # text that is no UTF-8, or an error in our words
+        result = typed(unpack(data), kind)  # The slow path handles non-UTF-8 text or raises `WireError`.
     return result
 
 
@@ -64,23 +63,24 @@ def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
 
 
 def plain(value: Any) -> Any:
-    """Return a struct or a dataclass as what `pack` takes."""
+    """Convert a msgspec struct or dataclass to built-in types that msgpack can serialize."""
     return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
 def typed(value: Any, kind: type[T] | Any) -> T:
-    """Undo `plain`; a WireError names the path of a field that is missing or of a wrong type."""
+    """Convert deserialized built-in values to type `kind`. Raise `WireError` if a field is missing or invalid."""
     try:
         result: T = msgspec.convert(value, kind, builtin_types=(bytes,))
-    except (msgspec.ValidationError, UnicodeEncodeError) as error:  # the latter: it cannot say what it found there
-        raise WireError(f"message does not fit its schema: {error}") from error
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:  # The latter comes from formatting the error.
+        raise WireError(f"message does not match its schema: {error}") from error
     return result
 
 
 def deflate(data: bytes) -> bytes:
-    """Return the bytes of a struct deflated if they are many, else as they are.
+    """Compress an encoded struct with zlib if it is large, and otherwise return it unchanged.
 
-    A world of a thousand workers has 80 KB and goes to all of them: 10 KB that way, for 0.6 ms here and 0.2 ms there.
+    A membership event for 1,000 workers goes to all of them. It shrinks from 80 KB to 10 KB, and takes 0.6 ms to
+    compress and 0.2 ms to decompress.
     """
     if not LARGE <= len(data) <= LARGEST:
         return data
@@ -89,14 +89,17 @@ def deflate(data: bytes) -> bytes:
 
 
 def inflate(data: bytes) -> bytes:
-    """Undo `deflate`; bytes that are not deflated come back as they are, broken ones are a WireError."""
+    """Decompress a zlib-compressed message.
+
+    Uncompressed data is returned unchanged; corrupt data raises `WireError`.
+    """
     if data[:1] != _DEFLATED:
         return data
-    machine = zlib.decompressobj()
+    decompressor = zlib.decompressobj()
     try:
-        found = machine.decompress(data, LARGEST)
+        found = decompressor.decompress(data, LARGEST)
     except zlib.error as error:
-        raise WireError(f"not a deflated message ({error})") from error
-    if not machine.eof or machine.unused_data:
-        raise WireError(f"not a deflated message of at most {LARGEST} bytes")
+        raise WireError(f"failed to decompress a message ({error})") from error
+    if not decompressor.eof or decompressor.unused_data:
+        raise WireError(f"a compressed message is malformed or expands to more than {LARGEST} bytes")
     return found

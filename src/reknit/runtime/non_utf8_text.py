@@ -1,7 +1,7 @@
-"""Text as bytes, also where it is no Unicode: to the system, file names and arguments are bytes of any value.
+"""Encodes file names and command-line arguments that are not valid UTF-8.
 
-Python has a byte that is no UTF-8 as a lone surrogate (PEP 383). No strict encoder takes such a text, so whatever holds
-names is encoded here: `errors=BYTES` for streams and msgpack, `to_json` and `from_json` for files and the environment.
+Python represents undecodable bytes as lone surrogates (PEP 383), which strict encoders reject. Use `errors=BYTES` for
+streams and msgpack, and `to_json` and `from_json` for files and environment variables.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 T = TypeVar("T")
 BYTES = "reknit.bytes"
-"""Error handler: a byte that Python has as a surrogate is that byte again; what no encoding has is spelled out."""
+"""Name of a codec error handler that restores surrogates to their bytes and escapes other unencodable characters."""
 
 
 def _as_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
@@ -32,7 +32,7 @@ codecs.register_error(BYTES, _as_bytes)
 
 
 def for_os(text: str) -> str:
-    """Return a file name or an environment value from a message in a form that this process's locale can encode.
+    """Convert a file name or environment value that came from another process so that the current locale can encode it.
 
     In an ASCII locale, Python represents each non-ASCII byte as a surrogate. If those bytes are valid UTF-8, decoding a
     message turns them into characters that the locale cannot encode. This function restores the surrogates.
@@ -46,25 +46,25 @@ def for_os(text: str) -> str:
 
 
 def to_json(value: msgspec.Struct, *, indent: int | None = None) -> bytes:
-    """Encode a struct as JSON; a byte of a name that is no UTF-8 is written as Python has it, as half a pair."""
+    """Encode a struct as JSON, preserving bytes that are not valid UTF-8 as escaped surrogates."""
     return json.dumps(msgspec.to_builtins(value), indent=indent).encode()
 
 
 def from_json(data: bytes | str, kind: type[T]) -> T:
-    """Decode what `to_json` wrote.
+    """Decode a struct that `to_json` encoded.
 
     Raises:
-        ValueError: not JSON, or not such a struct; the text names the place.
+        ValueError: If the data is not valid JSON or does not match `kind`.
     """
     try:
         plain: Any = json.loads(data)
     except RecursionError:
-        raise ValueError("it is nested too deep") from None
+        raise ValueError("the JSON is nested too deeply") from None
     return msgspec.convert(plain, kind, str_keys=True)
 
 
-def as_they_come(*streams: TextIO | None) -> None:
-    """Let streams of text pass on any bytes, whatever the locale: then output looks as it would without us."""
+def pass_through_bytes(*streams: TextIO | None) -> None:
+    """Configure text streams to pass arbitrary bytes through unchanged, regardless of the locale."""
     for stream in streams:
         if stream is not None and hasattr(stream, "reconfigure"):
             stream.reconfigure(encoding="utf-8", errors=BYTES)

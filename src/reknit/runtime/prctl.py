@@ -1,4 +1,4 @@
-"""What a process asks of the kernel about its parent: to die with it, or to become the parent of those left alone."""
+"""Wrappers for Linux `prctl`, to make a process exit with its parent or adopt its orphaned descendants."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from collections.abc import Sequence
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
-# Runs in the child before it becomes the program: a preexec_fn would run Python between fork and exec of a process that
-# has threads. Should we be dead already, the signal will never come: hence the look at the parent.
-_FIRST = """
+# This script runs in the child and then execs the real program. A `preexec_fn` is unsafe in a process with threads. The
+# script checks its parent PID, because no signal is sent if the parent has already exited.
+_WRAPPER_SCRIPT = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL, 0, 0, 0)
 if os.getppid() != int(sys.argv[1]):
@@ -25,23 +25,26 @@ os.execv(sys.argv[2], sys.argv[2:])
 """
 
 
-def mortal(command: Sequence[str]) -> list[str]:
-    """Return the command that starts this one so; its program is given by an absolute path.
+def with_parent_death_signal(command: Sequence[str]) -> list[str]:
+    """Wrap a command so that it is killed when this process exits. `command[0]` must be an absolute path.
 
     If SIGUSR1 or SIGUSR2 is blocked when the command starts, the program starts with that signal ignored instead.
     """
-    return [sys.executable, "-S", "-E", "-c", _FIRST, str(os.getpid()), *command]
+    return [sys.executable, "-S", "-E", "-c", _WRAPPER_SCRIPT, str(os.getpid()), *command]
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
-    """Have the kernel send us a signal when our parent process ends; at once if it already has."""
+    """Request that this process receive a signal when its parent exits.
+
+    If it has already exited, send the signal now.
+    """
     _prctl(_PR_SET_PDEATHSIG, number)
     if os.getppid() != parent:
         os.kill(os.getpid(), number)
 
 
 def adopt_orphans() -> None:
-    """Become the parent of every descendant whose own parent ends."""
+    """Make this process a subreaper, which becomes the parent of its orphaned descendants."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 

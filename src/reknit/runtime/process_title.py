@@ -1,6 +1,6 @@
-"""What `ps` shows of a process, so that nobody ends the wrong one.
+"""Sets the process title that `ps` shows.
 
-All of a node's processes are Python, and one that is forked has the command line of what has forked it.
+Without titles, a node's processes are hard to distinguish, because forked processes share their parent's command line.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from importlib import import_module
 _KEEP_ENVIRON = "SPT_NOENV"
 
 
-def be(title: str) -> None:
-    """Name this process, such as `reknit worker job/node-0 train.py`; it works as well without a name."""
-    # the first call would write over /proc/PID/environ, by which a dead worker's own processes are found
+def set_title(title: str) -> None:
+    """Set the process title, such as `reknit worker job/node-0 train.py`, if setproctitle is installed."""
+    # By default setproctitle overwrites /proc/PID/environ, which is needed to find a dead worker's children.
     before = os.environ.get(_KEEP_ENVIRON)
     os.environ[_KEEP_ENVIRON] = "1"
     try:

@@ -1,1 +1,1 @@
-"""Which samples a step uses, who computes them, and the proof that each was used once. Pure."""
+"""Pure functions that determine the samples of each micro-batch and assign micro-batches to workers."""

@@ -1,8 +1,8 @@
-"""What a dataset holds, in a few numbers: two workers see from them whether theirs differ, and in which samples; pure.
+"""Compact dataset fingerprints, from which two workers can detect and locate differing samples.
 
-Each sample's digest is mixed with its number. Their exclusive or over all samples is one number; over all whose number
-has bit 0 set another, and so on for each bit. Where two workers' numbers differ, the bits in which they do spell the
-sample that differs, and for two samples, swapped ones say, both.
+Each sample's digest is hashed together with its index. The first checksum is the XOR of these hashes over all samples.
+Checksum `b + 1` is the XOR over the samples whose index has bit `b` set. As in a Hamming code, the checksums that
+differ between two workers identify the indices of up to two differing samples.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ import xxhash
 
 from reknit.events import Content
 
-FEW = 8  # samples that are told one by one
+FEW = 8  # Number of samples whose digests are reported individually.
 TIERS = (64, 1024, 16_384, 262_144, 4_194_304)
-"""So many samples are told together, as far as a worker comes in the time that it has; and all, if it comes so far."""
+"""The numbers of samples after which a worker reports dataset checksums, as far as its time budget allows."""
 
 
 def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]:
-    """Return the numbers for (sample, digest) pairs."""
+    """Combine per-sample hashes into a few checksums that allow differing samples to be located.
+
+    `digests` holds `(sample index, hash)` pairs, and `samples` is the length of the dataset.
+    """
     sums = [0] * (1 + samples.bit_length())
     for sample, digest in digests:
         mixed = xxhash.xxh3_64_intdigest(f"{sample}/{digest}".encode())
@@ -31,18 +34,21 @@ def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]
 
 
 def differing(ours: Content, theirs: Content) -> tuple[int, ...] | None:
-    """Return samples that differ, as far as can be told; () if some do, but not which; None if none is known to."""
+    """Compare two workers' dataset fingerprints, and return the indices of the samples that differ.
+
+    Returns `()` if the differing samples cannot be located, and None if no difference is found.
+    """
     known = sorted(ours.samples.keys() & theirs.samples.keys())
     found = tuple(int(n) for n in known if ours.samples[n] != theirs.samples[n])
     for size in sorted(ours.sums.keys() & theirs.sums.keys(), key=int, reverse=True):
         delta = [a ^ b for a, b in zip(ours.sums[size], theirs.sums[size], strict=True)]
         if any(delta):
-            return _spelled(delta) or found
+            return _locate(delta) or found
     return found or None
 
 
-def _spelled(delta: list[int]) -> tuple[int, ...]:
-    """The one or two samples that explain a difference; () if it takes more."""
+def _locate(delta: list[int]) -> tuple[int, ...]:
+    """Return the one or two sample indices that explain a checksum difference, or `()` if more samples differ."""
     total, bits = delta[0], delta[1:]
     single = {value for value in bits if value not in (0, total)}
     if not single:

@@ -1,9 +1,4 @@
-"""The samples of an epoch as a sampler draws them, cut into micro-batches; pure.
-
-cut(indices, 32)                     one sampler: batch after batch
-of_ranks(indices, 8, 32, padding=3)  a distributed one: step after step, in each the batch of every process
-fit(batches, 40)                     as many as the first epoch had: the steps of a run are known before it begins
-"""
+"""Splits the sample indices from a script's custom sampler into micro-batches."""
 
 from __future__ import annotations
 
@@ -12,52 +7,54 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 Batch = list[Any]
-"""What a sampler gives for one micro-batch: mostly numbers of samples."""
+"""The sampler's output for one micro-batch, usually a list of sample indices."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Drawn:
-    """One epoch's order, as all workers have it."""
+    """The micro-batches that a script's sampler produced for one epoch, which are identical on all workers."""
 
     batches: Sequence[Batch]
-    digest: int  # of all of it, never 0
-    samples: int  # in all batches
-    distinct: int  # samples among them that are not the same; -1: they cannot be compared
+    digest: int  # Digest of the whole order. Never 0.
+    samples: int  # Total number of samples, including repeats.
+    distinct: int  # Number of distinct samples, or -1 if they cannot be compared.
 
 
 def cut(indices: Sequence[Any], size: int, *, drop_last: bool = False) -> list[Batch]:
-    """Cut an order into batches of one size; the last may be smaller, or is dropped then."""
-    batches = [list(indices[begin : begin + size]) for begin in range(0, len(indices), size)]
+    """Split indices into batches of `size`. A smaller last batch is dropped if `drop_last` is set."""
+    batches = [list(indices[start : start + size]) for start in range(0, len(indices), size)]
     if drop_last:
         return batches[:-1] if batches and len(batches[-1]) < size else batches
-    return _none_alone(batches) if size > 1 else batches
+    return _merge_singletons(batches) if size > 1 else batches
 
 
 def of_ranks(
     indices: Sequence[Any], ranks: int, size: int, *, padding: int = 0, drop_last: bool = False
 ) -> list[Batch]:
-    """Cut the order that several processes share into their batches: those of the first step, then of the second.
+    """Split a distributed sampler's order into batches, ordered by step and then by rank.
 
     Args:
-        indices: of all processes: the one at place p belongs to process p % ranks.
-        ranks: number of processes.
-        size: samples in a batch of one process.
-        padding: so many at the end are there only to give each process equally many: they are left out.
-        drop_last: a last batch that is smaller is dropped, in each process.
+        indices: The indices of all ranks, in which position `p` belongs to rank `p % ranks`.
+        ranks: Number of ranks.
+        size: Batch size per rank.
+        padding: Number of trailing indices that only pad the ranks to equal length. They are dropped.
+        drop_last: Whether to drop each rank's last batch if it is incomplete.
     """
-    each = len(indices) // ranks
+    per_rank = len(indices) // ranks
     real = len(indices) - padding
     found: list[Batch] = []
-    for begin in range(0, each - each % size if drop_last else each, size):
-        places = range(begin, min(begin + size, each))
-        step = [list(indices[begin * ranks + rank : min(places.stop * ranks, real) : ranks]) for rank in range(ranks)]
-        held = [batch for batch in step if batch]
-        found += _none_alone(held) if len(places) > 1 else held
+    for start in range(0, per_rank - per_rank % size if drop_last else per_rank, size):
+        positions = range(start, min(start + size, per_rank))
+        step = [
+            list(indices[start * ranks + rank : min(positions.stop * ranks, real) : ranks]) for rank in range(ranks)
+        ]
+        non_empty = [batch for batch in step if batch]
+        found += _merge_singletons(non_empty) if len(positions) > 1 else non_empty
     return found
 
 
-def _none_alone(batches: list[Batch]) -> list[Batch]:
-    """Batch norm cannot train on one sample: those that are left alone at the end go together."""
+def _merge_singletons(batches: list[Batch]) -> list[Batch]:
+    """Merge single-sample batches into their neighbors, because batch normalization cannot train on one sample."""
     found: list[Batch] = []
     for batch in batches:
         if found and len(found[-1]) == 1:
@@ -70,23 +67,24 @@ def _none_alone(batches: list[Batch]) -> list[Batch]:
     return found
 
 
-def interleave(each: Sequence[Sequence[Batch]]) -> list[Batch]:
-    """The batches of several processes, step after step; one that has fewer is left out at the end."""
-    longest = max((len(batches) for batches in each), default=0)
-    return [batches[step] for step in range(longest) for batches in each if step < len(batches)]
+def interleave(per_rank: Sequence[Sequence[Batch]]) -> list[Batch]:
+    """Interleave the batches of several ranks by step, skipping ranks that have run out of batches."""
+    longest = max((len(batches) for batches in per_rank), default=0)
+    return [batches[step] for step in range(longest) for batches in per_rank if step < len(batches)]
 
 
 def fit(batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len) -> list[Batch]:
-    """Make it so many batches: the smallest neighbours are joined, or the largest ones are halved.
+    """Return exactly `count` batches, by merging the smallest adjacent batches or splitting the largest ones.
 
-    A sampler that fills batches by length gives some more or less in each epoch, and no sample may be lost for that.
+    A sampler that batches by length yields a different number of batches in each epoch, but the number of steps is
+    fixed before training, and no sample may be dropped.
 
     Raises:
-        ValueError: there are fewer samples than batches to be made.
+        ValueError: If there are fewer than `count` samples.
     """
     found = [list(batch) for batch in batches if batch]
     if sum(map(len, found)) < count:
-        raise ValueError(f"{sum(map(len, found))} samples are fewer than {count} batches")
+        raise ValueError(f"cannot split {sum(map(len, found))} samples into {count} batches")
     while len(found) > count:
         at = min(range(len(found) - 1), key=lambda i: (weight(found[i]) + weight(found[i + 1]), i))
         found[at : at + 2] = [found[at] + found[at + 1]]

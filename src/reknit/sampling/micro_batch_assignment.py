@@ -1,6 +1,6 @@
-"""Who computes which slots: contiguous ranges along the ring.
+"""Assigns the slots (micro-batch indices) of a step to workers, as contiguous ranges in ring order.
 
-Pure; used by the shards service and, when that is away, by the ring.
+The shards service uses these functions, and so do the workers when that service is unavailable.
 """
 
 from __future__ import annotations
@@ -13,20 +13,22 @@ from reknit.runtime.errors import UsageError
 
 
 def split(slots: int, workers: Sequence[str], weights: Sequence[float] | None = None) -> tuple[Range, ...]:
-    """Split [0, slots) into contiguous ranges, in the order given, sizes as near to the weights as whole slots allow.
+    """Divide the `slots` micro-batches of a step into one contiguous range per worker, proportional to `weights`.
 
-    A worker may get an empty range only when there are more workers than slots (then the last ones get none) or its
-    weight is 0. Largest-remainder rounding; ties go to the earlier worker, so the result depends on nothing else.
+    Rounding uses the largest remainder method, and ties go to the earlier worker. A worker gets an empty range only if
+    its weight is 0 or there are more workers than micro-batches.
 
     Raises:
-        UsageError: no workers, or weights of another length or all zero.
+        UsageError: If there are no workers, or the weights are negative, all zero or of the wrong length.
     """
     if not workers:
-        raise UsageError("a plan needs at least one worker")
+        raise UsageError("a micro-batch assignment needs at least one worker")
     share = list(weights) if weights is not None else [1.0] * len(workers)
     total = sum(share)
     if len(share) != len(workers) or min(share) < 0 or total <= 0:
-        raise UsageError(f"weights {share} do not fit {len(workers)} workers")
+        raise UsageError(
+            f"invalid load balancing weights {share}: expected {len(workers)} non-negative values with a positive sum"
+        )
     ideal = [slots * s / total for s in share]
     enough = slots >= sum(s > 0 for s in share)
     least = [1 if enough and s > 0 else 0 for s in share]
@@ -48,17 +50,17 @@ def split(slots: int, workers: Sequence[str], weights: Sequence[float] | None = 
 
 
 def shares(slots: int, seconds: Sequence[float]) -> tuple[int, ...]:
-    """Return how many slots each worker gets so that the slowest is done soonest; each gets one if there are enough.
+    """Return the number of micro-batches per worker that minimizes the step time.
 
-    Slot by slot to the worker that would be done first with one more: the optimum for equal slots. Ties go to the
-    earlier worker.
+    Each worker gets at least one if there are enough. Each further micro-batch goes to the worker that would finish it
+    first, which is optimal for micro-batches of equal cost. Ties go to the earlier worker.
 
     Args:
-        slots: of a step.
-        seconds: that each worker computes one, above 0.
+        slots: Number of micro-batches per step.
+        seconds: Each worker's compute time per micro-batch, which must be positive.
     """
     counts = [1 if slots >= len(seconds) else 0] * len(seconds)
-    done = [((count + 1) * took, i) for i, (count, took) in enumerate(zip(counts, seconds, strict=True))]
+    done = [((count + 1) * duration, i) for i, (count, duration) in enumerate(zip(counts, seconds, strict=True))]
     heapq.heapify(done)
     for _ in range(slots - sum(counts)):
         i = done[0][1]
@@ -67,13 +69,13 @@ def shares(slots: int, seconds: Sequence[float]) -> tuple[int, ...]:
     return tuple(counts)
 
 
-def soonest(slots: int, seconds: Sequence[float]) -> float:
-    """Return how long the slowest worker computes in a step that is shared out so."""
-    return max(count * took for count, took in zip(shares(slots, seconds), seconds, strict=True))
+def optimal_step_seconds(slots: int, seconds: Sequence[float]) -> float:
+    """Return the compute time of a step, in seconds, if its micro-batches are optimally divided among the workers."""
+    return max(count * duration for count, duration in zip(shares(slots, seconds), seconds, strict=True))
 
 
 def covers(ranges: Sequence[Range], slots: int) -> bool:
-    """True if the ranges are contiguous in the order given and cover [0, slots)."""
+    """Return whether the workers' ranges cover all micro-batches of a step in order, without gaps or overlap."""
     at = 0
     for r in ranges:
         if r.first != at or r.end < r.first:

@@ -1,7 +1,7 @@
-"""An epoch's order of samples: a permutation of [0, N) with O(1) memory at any N.
+"""The shuffled sample order of an epoch, as a permutation of `[0, N)` that needs O(1) memory.
 
-It is a four-round Feistel network over the smallest even-bit domain that holds N, walked until it falls inside [0, N)
-(cycle-walking, Black and Rogaway 2002).
+The permutation is a four-round Feistel network over the smallest even-bit domain that contains N. It is reapplied until
+the value is below N (cycle walking; Black and Rogaway, 2002).
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ _BLOCK = 4096
 
 
 def in_order(first: int, end: int) -> npt.NDArray[np.int64]:
-    """Sample ids at positions `[first, end)` of an order that is not drawn."""
+    """Return the sample indices at positions `[first, end)` of an unshuffled epoch."""
     return np.arange(first, end, dtype=np.int64)
 
 
 def shuffled(first: int, end: int, samples: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-    """Sample ids at positions `[first, end)` of an epoch's order, shape (end - first,)."""
+    """Return the sample indices at positions `[first, end)` of a shuffled epoch, with shape `(end - first,)`."""
     blocks = range(first // _BLOCK, max(first, end - 1) // _BLOCK + 1)
     order = [_ordered(samples, seed, epoch, block) for block in blocks]
     begin = blocks.start * _BLOCK
@@ -31,7 +31,7 @@ def shuffled(first: int, end: int, samples: int, seed: int, epoch: int) -> npt.N
 
 @functools.lru_cache(maxsize=8)
 def _ordered(samples: int, seed: int, epoch: int, block: int) -> npt.NDArray[np.int64]:
-    """Sample ids of one block of positions: one slot's alone took as long as hundreds of slots' at once."""
+    """Return one fixed-size block of an epoch's shuffled sample indices. Recently used blocks are cached."""
     end = min((block + 1) * _BLOCK, samples)
     ids = permute(np.arange(block * _BLOCK, end, dtype=np.uint64), samples, seed, epoch)
     ids.flags.writeable = False
@@ -39,14 +39,14 @@ def _ordered(samples: int, seed: int, epoch: int, block: int) -> npt.NDArray[np.
 
 
 def position(sample: int, samples: int, seed: int, epoch: int) -> int:
-    """Return the place of a sample in an epoch's order: what `permute` maps to its id."""
+    """Return the position of a sample in an epoch's shuffled order."""
     return int(permute(np.array([sample], dtype=np.uint64), samples, seed, epoch, back=True)[0])
 
 
 def permute(
     positions: npt.NDArray[np.uint64], samples: int, seed: int, epoch: int, *, back: bool = False
 ) -> npt.NDArray[np.int64]:
-    """Map positions in [0, samples) to sample ids, a bijection for each (samples, seed, epoch); `back`: ids to them."""
+    """Map positions in an epoch's shuffled order to dataset indices, or the reverse if `back` is set."""
     if samples == 1:
         return np.zeros(len(positions), dtype=np.int64)
     half = max(1, -(-(samples - 1).bit_length() // 2))
@@ -58,7 +58,7 @@ def permute(
     while todo.any():
         x = out[todo]
         left, right = x >> shift, x & mask
-        if back:  # the rounds backwards are those of the halves exchanged
+        if back:  # The inverse swaps the halves and applies the keys in reverse order.
             left, right = right, left
         for key in reversed(keys) if back else keys:
             left, right = right, left ^ (_mix(right + key) & mask)
@@ -69,7 +69,7 @@ def permute(
 
 
 def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    # splitmix64's finalizer (Steele, Lea and Flood 2014): every input bit reaches every output bit
+    # The finalizer of SplitMix64 (Steele, Lea and Flood, 2014), in which every input bit affects every output bit.
     x = (x ^ (x >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     x = (x ^ (x >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return x ^ (x >> np.uint64(31))

@@ -1,6 +1,6 @@
-"""How long steps took, counted by powers of two: a few bytes tell of any number of steps. Pure.
+"""A compact histogram of step durations with power-of-two buckets.
 
-Class k holds what took at most `bound(k)` seconds, and more than half of that. Logs hold these classes.
+Bucket `k` counts the durations above `bound(k) / 2` and up to `bound(k)` seconds.
 """
 
 from __future__ import annotations
@@ -9,20 +9,20 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 
-MOST = 22
-"""The last class: 2 ** 22 ms are 70 minutes; what takes longer is counted there as well."""
+LAST_BUCKET = 22
+"""Index of the last bucket of the step time histogram, which ends at 70 minutes and also counts longer steps."""
 
 
 def class_of(seconds: float) -> int:
-    """The class of a time in seconds."""
-    return min(max(math.ceil(math.log2(seconds * 1000)), 0), MOST) if seconds > 0 else 0
+    """Return the histogram bucket for a duration in seconds."""
+    return min(max(math.ceil(math.log2(seconds * 1000)), 0), LAST_BUCKET) if seconds > 0 else 0
 
 
 def bound(number: int) -> float:
-    """The longest time, in seconds, that belongs to a class."""
+    """Return the upper bound in seconds of a bucket of the step time histogram."""
     return float(2**number) / 1000
 
 
 def count(times: Iterable[float]) -> dict[int, int]:
-    """Class -> how many of these times, in seconds, belong to it."""
+    """Return the histogram of the given durations in seconds, as a mapping from buckets to counts."""
     return dict(sorted(Counter(map(class_of, times)).items()))

@@ -1,8 +1,8 @@
-"""Where a run stands in a stream: how its samples are cut into slots, and what the workers tell each other of it; pure.
+"""Tracks a run's position in a streaming dataset and divides the stream's samples into micro-batches.
 
-A stream has as many *lanes* as a step has slots: parts that are read side by side, each by whoever has the slot. Where
-a stream cannot be split there is one lane, which every worker reads, and slot after slot takes its samples from it. An
-epoch is over when all lanes have ended; a lane that ends earlier leaves its slot empty.
+A stream is split into one partition (*lane*) per slot, and the worker that owns a slot reads its partition. A stream
+that cannot be split has one partition, which every worker reads and from which the slots take samples in turn. An epoch
+ends when all partitions are exhausted. A partition that ends early leaves its slot empty.
 """
 
 from __future__ import annotations
@@ -10,48 +10,55 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-EVERY = 16
-"""Steps from one told state of a lane to the next: who takes over a slot reads as many micro-batches, at most."""
+SNAPSHOT_INTERVAL = 16
+"""Steps between two snapshots of a streaming dataset's state, which limits the batches reread after a failure."""
 CHEAP = 4096
-"""Samples that are read from a lane's beginning without much ado, to compare a slot with another worker's."""
+"""Maximum number of samples that a worker rereads from a streaming dataset to verify another worker's result."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LaneNote:
-    """What a slot has to say of its lane; one that is full, and goes on, says nothing."""
+    """A worker's report on reading one micro-batch from its partition of a streaming dataset.
 
-    size: int  # samples in the micro-batch
-    ended: bool = False  # nothing is left in the lane
-    last: bool = False  # this is the run's last epoch
-    state: bytes = b""  # the stream's own before this micro-batch, and what tells if it goes on so; empty: not told
+    It is omitted if the micro-batch is full and there is nothing else to report.
+    """
+
+    size: int  # Number of samples in the micro-batch.
+    ended: bool = False  # Whether the partition is exhausted.
+    last: bool = False  # Whether this is the run's last epoch.
+    state: bytes = b""  # The stream's state before this micro-batch, with data to verify it. May be empty.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Cut:
-    """How a stream is cut."""
+    """Describes how a streaming dataset is divided into partitions and micro-batches."""
 
     slots: int
-    size: int  # samples of a full micro-batch
-    lanes: int  # as many as slots, or 1
-    drop_last: bool = False  # a lane's last micro-batch is left out if it is smaller
+    size: int  # Number of samples in a full micro-batch.
+    lanes: int  # Number of partitions, which is either `slots` or 1.
+    drop_last: bool = False  # Whether a partition's incomplete last micro-batch is dropped.
 
     def lane(self, slot: int) -> int:
-        """The lane that a slot reads."""
+        """Return the index of the streaming dataset's partition from which micro-batch `slot` is read."""
         return slot if self.lanes > 1 else 0
 
     def begin(self, step: int, slot: int) -> int:
-        """Place in its lane at which a slot's samples begin, `step` steps into the epoch."""
+        """Return the sample offset in its stream partition at which micro-batch `slot` of an epoch's `step` starts."""
         return (step if self.lanes > 1 else step * self.slots + slot) * self.size
 
-    def marked(self, lane: int, place: int) -> bool:
-        """True if the state before this place in a lane is to be told; one lane after the other, not all at once."""
+    def marked(self, lane: int, offset: int) -> bool:
+        """Return whether to save the state of a streaming dataset's partition at this sample offset.
+
+        The snapshots are staggered, so that different partitions save their state in different steps.
+        """
         stride = self.begin(1, 0)
-        return place % stride == 0 and (place // stride + lane) % EVERY == 0
+        return offset % stride == 0 and (offset // stride + lane) % SNAPSHOT_INTERVAL == 0
 
     def samples(self, begin: int, length: int | None) -> tuple[int, int]:
-        """Places `[first, end)` of a micro-batch in a lane of which `length` samples are known to be all, if not None.
+        """Return the sample offsets `[first, end)` of the micro-batch that starts at `begin` in a stream partition.
 
-        One sample alone goes with those before it: batch norm cannot train on it.
+        `length` is the number of samples in the partition, if known. A single last sample is added to the previous
+        micro-batch, because batch normalization cannot train on it.
         """
         end = begin + self.size
         if length is None:
@@ -67,22 +74,22 @@ class Cut:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Position:
-    """Where all workers are in the stream, between two steps."""
+    """The read position in a streaming dataset between two steps, which is the same on all workers."""
 
     epoch: int = 0
-    first: int = 0  # step at which it began
+    first: int = 0  # The step at which the epoch started.
     states: Mapping[int, tuple[int, bytes]] = dataclasses.field(default_factory=dict)
-    """Lane -> the newest step of the epoch, counted in it, before which its state is known, and that state."""
-    over: bool = False  # the last epoch has ended
+    """The latest saved state of each partition of a streaming dataset, as `(step within the epoch, state)`."""
+    over: bool = False  # Whether the last epoch has ended.
 
     def after(self, step: int, notes: Sequence[tuple[int, LaneNote]], cut: Cut) -> Position:
-        """Where they are after a step, from what its slots have told."""
+        """Return the read position in a streaming dataset after a step, given the workers' reports."""
         if sum(note.ended for _, note in notes) == cut.slots:
             return Position(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
-        told = {cut.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state}
-        return dataclasses.replace(self, states={**self.states, **told}) if told else self
+        reported = {cut.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state}
+        return dataclasses.replace(self, states={**self.states, **reported}) if reported else self
 
 
 def count(notes: Sequence[tuple[int, LaneNote]], cut: Cut) -> int:
-    """Samples of a step."""
+    """Return the number of samples that a step read from a streaming dataset, given the workers' reports."""
     return cut.slots * cut.size + sum(note.size - cut.size for _, note in notes)

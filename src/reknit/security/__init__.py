@@ -1,1 +1,4 @@
-"""Keys of a cluster: who issues them, what they hold, what each role may do at the broker (docs/security.md)."""
+"""Issues credentials for a secured cluster and defines each role's broker permissions.
+
+See docs/design/security.md.
+"""

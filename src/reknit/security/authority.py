@@ -1,12 +1,13 @@
-"""The authority of a cluster: what it remembers, and the files that follow from that.
+"""The certificate authority of a secured cluster, and the files that are generated from its state.
 
 ```
-<home>/secure/authority.json     never leaves this machine
-              keys/NAME.json     a key file for each holder; `control` is this machine's
-              broker/            security.conf, broker.pem, authorities.pem: what a nats-server needs
+<state directory>/secure/
+    authority.json     the authority's secrets, which never leave this machine
+    keys/NAME.json     one credentials file per holder; `control` belongs to this machine
+    broker/            security.conf, broker.pem and authorities.pem, for nats-server
 ```
 
-Used like this: `with editing(folder) as authority: authority.add("lab", …)`; the files are written at the end.
+Modify the authority inside `with editing(directory) as authority:`. All files are rewritten when the block exits.
 """
 
 from __future__ import annotations
@@ -40,91 +41,102 @@ _STATE = "authority.json"
 
 
 class Holder(msgspec.Struct, kw_only=True):
-    """Somebody who has a key; see `Key`."""
+    """A machine or user to which a credentials file is issued. See `Key` for the fields."""
 
     role: Role
     job: str
     url: str
-    days: int  # that it lasts from each rotation on
+    days: int  # Validity period, which restarts at each rotation.
     expires: int
 
 
 class Issuer(msgspec.Struct, kw_only=True):
-    """What a rotation replaces."""
+    """A CA certificate and its secrets, all of which a key rotation replaces."""
 
     certificate: str
     key: str
-    seed: str  # of signing keys and of the gossip's secrets
+    seed: str  # Secret from which the signing keys and the gossip secrets are derived.
 
     @classmethod
     def new(cls) -> Issuer:
-        """Draw one."""
+        """Generate a new CA certificate with a random private key and seed."""
         certificate, key = certificates.new_authority()
         return cls(certificate=certificate, key=key, seed=secrets.token_hex(32))
 
     def signing(self, role: str, job: str) -> bytes:
-        """Return the seed of the key that signs the users of a role and a job."""
+        """Return the seed of the key that signs NATS users for the given role and job."""
         return derive(self.seed, f"users/{role}/{job}")
 
 
 class Authority(msgspec.Struct, kw_only=True):
-    """Content of authority.json."""
+    """The state of the cluster's certificate authority, as stored in `authority.json`."""
 
-    seed: str  # of what stays: the broker's operator and accounts, under whose name the log is stored
-    issuers: list[Issuer]  # two during a rotation, the old one first
+    seed: str  # Secret for the NATS operator and account keys. Never rotated, because the account owns the event log.
+    issuers: list[Issuer]  # One issuer, or the old and the new one during a rotation.
     holders: dict[str, Holder] = {}
 
     def add(self, name: str, *, role: Role = "agent", job: str = ALL_JOBS, url: str = "", days: int = 365) -> None:
-        """Give somebody a key, or the same one with another address or for longer."""
+        """Register credentials for a machine or user. If `name` is already registered, update its URL and expiry."""
         if job != ALL_JOBS and valid_name(job, "job") and role == "service":
-            raise UsageError("services serve all jobs of a broker", hint="leave out --job")
+            raise UsageError("service credentials cannot be restricted to one job", hint="omit --job")
         known = self.holders.get(valid_name(name, "key"))
         if known is not None and (known.role, known.job) != (role, job):
             raise UsageError(
-                f"there is a key {name!r} with other rights, and copies of it would keep them",
-                hint=f"take another name, or revoke it first: reknit secure rotate --revoke {name}",
+                f"credentials named {name!r} already exist with different permissions, and the existing files "
+                "would keep those permissions",
+                hint=f"choose another name, or revoke them first: reknit secure rotate --revoke {name}",
             )
         self.holders[name] = Holder(role=role, job=job, url=url, days=days, expires=int(time.time()) + days * DAY)
 
     def rotate(self, revoke: Sequence[str] = ()) -> None:
-        """Begin a rotation: all but these get new credentials beside their old ones."""
+        """Start a key rotation, in which new credentials are issued and the old ones remain valid.
+
+        The machines or users named in `revoke` receive no new credentials.
+        """
         if len(self.issuers) > 1:
-            raise UsageError("a rotation is under way", hint="copy the key files, then: reknit secure rotate --finish")
+            raise UsageError(
+                "a key rotation is already in progress",
+                hint="distribute the new credentials files, then run: reknit secure rotate --finish",
+            )
         others = sorted(self.holders.keys() - {CONTROL})
         for name in set(revoke):
             if name not in others:
-                raise UsageError(f"there is no key {name!r} to revoke", hint=did_you_mean(name, others, "keys"))
+                raise UsageError(
+                    f"cannot revoke {name!r}: no credentials have that name", hint=did_you_mean(name, others, "keys")
+                )
             del self.holders[name]
         self.issuers.append(Issuer.new())
         for holder in self.holders.values():
             holder.expires = int(time.time()) + holder.days * DAY
 
     def finish(self) -> None:
-        """End a rotation: the old credentials count no more."""
+        """Finish a key rotation, which invalidates the old credentials."""
         if len(self.issuers) == 1:
-            raise UsageError("no rotation is under way", hint="begin one: reknit secure rotate")
+            raise UsageError("no key rotation is in progress", hint="start one with: reknit secure rotate")
         del self.issuers[0]
 
     def key(self, name: str) -> Key:
-        """Issue a holder's key."""
+        """Generate the contents of the credentials file for the machine or user `name`."""
         holder = self.holders[name]
         trains = holder.role != "reader"
 
         def secret(seed: str) -> str:
-            of_all = derive(seed, "jobs").hex()
-            return "" if not trains else of_all if holder.job == ALL_JOBS else derive(of_all, holder.job).hex()
+            root_secret = derive(seed, "jobs").hex()
+            return (
+                "" if not trains else root_secret if holder.job == ALL_JOBS else derive(root_secret, holder.job).hex()
+            )
 
         host = NODE_NAME if trains else "reader.reknit.invalid"
         credentials = tuple(
             Credentials(
-                authority=by.certificate,
+                authority=issuer.certificate,
                 identity=certificates.issue(
-                    by.certificate, by.key, name=name, job=holder.job, host=host, expires=holder.expires
+                    issuer.certificate, issuer.key, name=name, job=holder.job, host=host, expires=holder.expires
                 ),
-                signing={role: by.signing(role, holder.job) for role in _SIGNS[holder.role]},
-                gossip=secret(by.seed),
+                signing={role: issuer.signing(role, holder.job) for role in _SIGNS[holder.role]},
+                gossip=secret(issuer.seed),
             )
-            for by in self.issuers
+            for issuer in self.issuers
         )
         return Key(
             name=name,
@@ -139,7 +151,7 @@ class Authority(msgspec.Struct, kw_only=True):
         )
 
     def broker_files(self) -> dict[str, str]:
-        """Return name -> content of what a nats-server needs in its working directory."""
+        """Return the names and contents of the files that nats-server needs in its working directory."""
         operator = NKey(OPERATOR, derive(self.seed, "operator"))
         scopes = {(role, holder.job) for holder in self.holders.values() for role in _SIGNS[holder.role]}
         system = {("system", ALL_JOBS)}
@@ -150,7 +162,7 @@ class Authority(msgspec.Struct, kw_only=True):
                 name,
                 type="account",
                 limits={**_UNLIMITED, "conn": -1, "imports": -1, "exports": -1, "wildcards": True, **limits},
-                signing_keys=[_scope(by, role, job) for by in self.issuers for role, job in sorted(roles)],
+                signing_keys=[_scope(issuer, role, job) for issuer in self.issuers for role, job in sorted(roles)],
             )
             for name, roles, limits in (("REKNIT", scopes - system, storage), ("SYS", system, {}))
         }
@@ -166,16 +178,17 @@ class Authority(msgspec.Struct, kw_only=True):
                 "verify": True,
                 "min_version": "1.3",
                 "timeout": 5,
-                # Our clients begin with TLS. Who waits to be greeted is told after a while that it is needed.
+                # reknit's clients start with the TLS handshake. After this delay, other clients get a plaintext INFO
+                # message that tells them that TLS is required.
                 "handshake_first": "500ms",
             },
         }
-        by = self.issuers[0]  # which all know, also those whose new key has not reached them
-        expires = int(time.time()) + certificates.MOST_DAYS * DAY
+        issuer = self.issuers[0]  # The old issuer is also trusted by holders whose new file has not arrived yet.
+        expires = int(time.time()) + certificates.MAX_DAYS * DAY
         return {
             "authorities.pem": "".join(one.certificate for one in self.issuers),
             "broker.pem": certificates.issue(
-                by.certificate, by.key, name="broker", job=ALL_JOBS, host=BROKER_NAME, expires=expires
+                issuer.certificate, issuer.key, name="broker", job=ALL_JOBS, host=BROKER_NAME, expires=expires
             ),
             "security.conf": "".join(f"{name}: {json.dumps(value, indent=1)}\n" for name, value in config.items()),
         }
@@ -184,60 +197,62 @@ class Authority(msgspec.Struct, kw_only=True):
         return NKey(ACCOUNT, derive(self.seed, f"account/{name}")).public
 
 
-def _scope(by: Issuer, role: str, job: str) -> dict[str, Any]:
-    """A signing key whose users have these permissions, whatever they claim."""
-    say, hear = permissions(role, JOB_OF_USER if job == ALL_JOBS else job)
+def _scope(issuer: Issuer, role: str, job: str) -> dict[str, Any]:
+    """Return a NATS scoped signing key, which imposes the role's permissions on every user that it signs."""
+    publish, subscribe = permissions(role, JOB_OF_USER if job == ALL_JOBS else job)
     return {
         "kind": "user_scope",
-        "key": NKey(ACCOUNT, by.signing(role, job)).public,
+        "key": NKey(ACCOUNT, issuer.signing(role, job)).public,
         "role": f"{role}/{job}",
-        "template": {"pub": {"allow": say}, "sub": {"allow": hear}, **_UNLIMITED},
+        "template": {"pub": {"allow": publish}, "sub": {"allow": subscribe}, **_UNLIMITED},
     }
 
 
-def read_authority(folder: Path) -> Authority:
-    """Read the authority; a UsageError if there is none."""
+def read_authority(directory: Path) -> Authority:
+    """Load the certificate authority from a directory. Raise `UsageError` if it is missing or unreadable."""
     try:
-        return msgspec.json.decode((folder / _STATE).read_bytes(), type=Authority)
+        return msgspec.json.decode((directory / _STATE).read_bytes(), type=Authority)
     except FileNotFoundError:
-        hint = "`reknit secure init` makes one; keys are made on the machine where that was run"
-        raise UsageError(f"there is no authority in {folder}", hint=hint) from None
+        hint = "create one with `reknit secure init`, or run this command on the machine where that was done"
+        raise UsageError(f"no certificate authority found in {directory}", hint=hint) from None
     except (OSError, ValueError) as error:
-        raise UsageError(f"{folder / _STATE} cannot be read: {error}", hint="put a backup in its place") from None
+        raise UsageError(
+            f"failed to read {directory / _STATE}: {error}", hint="restore the file from a backup"
+        ) from None
 
 
-def create(folder: Path) -> None:
-    """Make an authority and this machine's key; one that is there stays."""
-    for place in (folder / "keys", folder / "broker"):
-        make_directory(place, 0o700)
-    with _locked(folder):
-        if not (folder / _STATE).exists():
-            made = Authority(seed=secrets.token_hex(32), issuers=[Issuer.new()])
-            made.add(CONTROL, role="service", days=certificates.MOST_DAYS)
-            write_private(folder / _STATE, msgspec.json.encode(made))
-    with editing(folder):
+def create(directory: Path) -> None:
+    """Create a certificate authority and this machine's credentials file. An existing authority is kept."""
+    for path in (directory / "keys", directory / "broker"):
+        make_directory(path, 0o700)
+    with _locked(directory):
+        if not (directory / _STATE).exists():
+            created = Authority(seed=secrets.token_hex(32), issuers=[Issuer.new()])
+            created.add(CONTROL, role="service", days=certificates.MAX_DAYS)
+            write_private(directory / _STATE, msgspec.json.encode(created))
+    with editing(directory):
         pass
 
 
 @contextlib.contextmanager
-def editing(folder: Path) -> Iterator[Authority]:
-    """Change the authority, one process at a time; then all files are written, also those that a crash had left out."""
-    read_authority(folder)
-    with _locked(folder):
-        authority = read_authority(folder)
+def editing(directory: Path) -> Iterator[Authority]:
+    """Lock and yield the certificate authority for editing. On exit, save it and regenerate all credentials files."""
+    read_authority(directory)
+    with _locked(directory):
+        authority = read_authority(directory)
         before = set(authority.holders)
         yield authority
-        write_private(folder / _STATE, msgspec.json.encode(authority))
+        write_private(directory / _STATE, msgspec.json.encode(authority))
         for name, text in authority.broker_files().items():
-            write_private(folder / "broker" / name, text.encode())
+            write_private(directory / "broker" / name, text.encode())
         for name in authority.holders:
-            write_private(key_path(folder, name), msgspec.json.format(msgspec.json.encode(authority.key(name))))
+            write_private(key_path(directory, name), msgspec.json.format(msgspec.json.encode(authority.key(name))))
         for name in before - authority.holders.keys():
-            key_path(folder, name).unlink(missing_ok=True)
+            key_path(directory, name).unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
-def _locked(folder: Path) -> Iterator[None]:
-    with os.fdopen(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), "wb") as file:
+def _locked(directory: Path) -> Iterator[None]:
+    with os.fdopen(os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600), "wb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

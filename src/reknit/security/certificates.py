@@ -1,4 +1,4 @@
-"""X.509 certificates, as PEM: that of an authority, and those that it issues."""
+"""Creates the X.509 certificates of the cluster's certificate authority and of its members, in PEM format."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from .key_file import DAY
 
-MOST_DAYS = 3650
+MAX_DAYS = 3650
 
 
 def new_authority() -> tuple[str, str]:
-    """Return the certificate and the private key of a new authority."""
+    """Create a certificate authority, and return its certificate and private key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"reknit authority {secrets.token_hex(4)}")])
-    draft = _draft(name, name, key, int(time.time()) + 2 * MOST_DAYS * DAY)
+    draft = _draft(name, name, key, int(time.time()) + 2 * MAX_DAYS * DAY)
     return _pem(draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True), key, key)
 
 
 def issue(authority: str, authority_key: str, *, name: str, job: str, host: str, expires: int) -> str:
-    """Return a certificate, followed by its new private key; `host` is the name by which TLS clients know it."""
+    """Issue a certificate for the TLS host name `host`, and return it followed by its new private key."""
     signer = serialization.load_pem_private_key(authority_key.encode(), None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -47,7 +47,7 @@ def _draft(
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder(issuer, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(datetime.fromtimestamp(min(time.time(), expires) - DAY, UTC))  # clocks differ
+        .not_valid_before(datetime.fromtimestamp(min(time.time(), expires) - DAY, UTC))  # Allow for clock skew.
         .not_valid_after(datetime.fromtimestamp(expires, UTC))
     )
 

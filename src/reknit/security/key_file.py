@@ -1,7 +1,7 @@
-"""A key file: all that a machine needs to get into a secured cluster.
+"""The credentials file, which contains everything that a machine needs to connect to a secured cluster.
 
-Processes are told its path, never its content, and `read_key(path)` for each new connection: so it can be replaced
-under a running job.
+Processes receive the file's path, never its contents, and call `read_key` for each new connection. The file can
+therefore be replaced while a job is running.
 """
 
 from __future__ import annotations
@@ -19,116 +19,128 @@ import msgspec
 from reknit.runtime.errors import MALFORMED, Unauthorized, UsageError
 
 Role = Literal["service", "agent", "reader"]
-"""Of a key. That of an agent also lets its workers in, as workers."""
+"""The role of a credentials file. The `agent` role also lets the node's workers connect with the worker role."""
 ALL_JOBS = "*"
-CONTROL = "control"  # name of the key of the machine that has the authority
+CONTROL = "control"  # Name of the credentials of the machine that hosts the certificate authority.
 BROKER_NAME = "broker.reknit.invalid"
-"""What the broker's certificate says in place of an address, which may change. No other certificate says it."""
+"""The fixed host name in the broker's TLS certificate. Clients verify it instead of the address, which may change."""
 NODE_NAME = "node.reknit.invalid"
-"""The same for all who may link to workers; not for readers."""
-RENEW = "`reknit secure rotate` makes new keys, on the machine where `reknit secure init` was run"
+"""The host name in the TLS certificates of nodes that may connect to workers. Read-only credentials do not have it."""
+RENEW = "renew the credentials with `reknit secure rotate` on the machine where `reknit secure init` was run"
 DAY = 86_400
 _WARN_DAYS = 30
-_LARGEST = 1 << 16
+_MAX_FILE_BYTES = 1 << 16
 
 _last_read: dict[str, Key] = {}
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """What one certificate authority has issued to one holder; a rotation replaces all of it."""
+    """The TLS certificates and signing keys that a certificate authority has issued to one machine or user."""
 
-    authority: str  # its certificate, PEM
-    identity: str  # the holder's certificate and private key, PEM
+    authority: str  # The CA certificate, in PEM format.
+    identity: str  # The holder's certificate and private key, in PEM format.
     signing: dict[str, Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]]
-    """Role -> seed of the key that signs NATS users of that role; the broker knows what those may do."""
-    gossip: str  # see `Key.for_job`
+    """Maps each role to the seed of the key that signs its NATS users. The broker enforces the role's permissions."""
+    gossip: str  # Secret for the gossip protocol. See `Key.for_job`.
 
     def __repr__(self) -> str:
         return "Credentials(…)"
 
 
 class Key(msgspec.Struct, frozen=True, kw_only=True):
-    """Content of a key file."""
+    """The contents of a credentials file."""
 
     name: str
     role: Role
-    job: str  # the only one that it is good for, or `ALL_JOBS`
-    url: str  # of the broker
-    expires: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)]  # seconds since the epoch, as its certificates say
-    account: str  # public keys of the broker's two accounts
+    job: str  # The only job that the credentials are valid for, or `ALL_JOBS`.
+    url: str  # The broker's URL.
+    expires: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)]  # Expiry of the certificates, as Unix time.
+    account: str  # Public key of the broker's reknit account.
     system_account: str
-    secret: str  # see `for_job`
+    secret: str  # Secret from which each job's secret is derived. See `for_job`.
     credentials: Annotated[tuple[Credentials, ...], msgspec.Meta(min_length=1, max_length=2)]
-    """During a rotation the old ones, then the new ones."""
+    """The current credentials. During a key rotation, this holds the old credentials followed by the new ones."""
 
     def __repr__(self) -> str:
         return f"Key({self.name!r})"
 
     def for_job(self, secret: str, job: str) -> str:
-        """Return a job's part of one of this key's secrets; a key for one job holds no more than that part."""
+        """Derive a job's secret from a `secret` in this credentials file.
+
+        If the file is restricted to one job, `secret` is already specific to that job and is returned unchanged.
+        """
         return derive(secret, job).hex() if self.job == ALL_JOBS else secret
 
     def check(self, job: str = ALL_JOBS) -> str:
-        """Raise Unauthorized where others would refuse this key, in better words; return a warning, or ""."""
+        """Validate the credentials for a job, and return a warning if they expire soon, or "" otherwise.
+
+        Raises:
+            Unauthorized: If the credentials have expired or belong to a different job.
+        """
         if self.expires < time.time():
-            raise Unauthorized(f"the key {self.name!r} has expired on {day_of(self.expires)}", hint=RENEW)
+            raise Unauthorized(f"the credentials file for {self.name!r} expired on {day_of(self.expires)}", hint=RENEW)
         if ALL_JOBS not in (job, self.job) and job != self.job:
             raise Unauthorized(
-                f"the key {self.name!r} is for job {self.job!r}, not for {job!r}",
-                hint=f"say --job {self.job}, or have one made: reknit secure node NAME --job {job}",
+                f"the credentials file for {self.name!r} is valid for job {self.job!r}, not for {job!r}",
+                hint=f"pass --job {self.job}, or create credentials for this job: reknit secure node NAME --job {job}",
             )
         soon = self.expires < time.time() + _WARN_DAYS * DAY
-        return f"the key {self.name!r} expires on {day_of(self.expires)}: {RENEW}" if soon else ""
+        return f"the credentials file for {self.name!r} expires on {day_of(self.expires)}: {RENEW}" if soon else ""
 
 
-def key_path(folder: Path, name: str = CONTROL) -> Path:
-    """Return where an authority's folder has a key."""
-    return folder / "keys" / f"{name}.json"
+def key_path(directory: Path, name: str = CONTROL) -> Path:
+    """Return the path of a credentials file in the certificate authority's directory."""
+    return directory / "keys" / f"{name}.json"
 
 
 def day_of(seconds: int) -> str:
-    """Return the date, in UTC."""
+    """Format a Unix time as a UTC date."""
     return time.strftime("%Y-%m-%d", time.gmtime(seconds))
 
 
 def derive(secret: str, purpose: str) -> bytes:
-    """Return 32 bytes that tell nothing of the secret, nor of those for another purpose."""
+    """Derive an independent 32-byte key for `purpose` from a secret, using HMAC-SHA256."""
     return hmac.digest(secret.encode(), purpose.encode(), "sha256")
 
 
 def read_key(path: str) -> Key:
-    """Read a key file; while it is being copied over, what it held before. UsageError: it never held a key."""
+    """Read a credentials file. If it is unreadable, such as during a copy, return its last valid contents.
+
+    Raises:
+        UsageError: If this process has never read valid credentials from the path.
+    """
     try:
         with Path(path).open("rb") as file:
-            key = msgspec.json.decode(file.read(_LARGEST), type=Key)
+            key = msgspec.json.decode(file.read(_MAX_FILE_BYTES), type=Key)
         for one in key.credentials:
             tls_context(one.identity, one.authority)
         _last_read[path] = key
     except (OSError, *MALFORMED) as error:
         if path not in _last_read:
             raise UsageError(
-                f"the key file {path} cannot be read: {getattr(error, 'strerror', error)}",
-                hint="`reknit secure node NAME` makes one, on the broker's machine; copy it here and give it to --nats",
+                f"failed to read the credentials file {path}: {getattr(error, 'strerror', error)}",
+                hint="create one with `reknit secure node NAME` on the broker's machine, copy it here and pass it to "
+                "--nats",
             ) from None
     return _last_read[path]
 
 
 def broker_context(path: str) -> ssl.SSLContext:
-    """Return the context in which the holder of a key file speaks to the broker."""
+    """Return the TLS context for connecting to the broker with the given credentials file."""
     known = read_key(path).credentials
     return tls_context(known[-1].identity, "".join(one.authority for one in known))
 
 
 @functools.lru_cache(maxsize=16)
 def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl.SSLContext:
-    """Return a context for TLS 1.3 in which both sides show a certificate, and only these authorities count (PEM)."""
+    """Return a mutual TLS 1.3 context that trusts only the given CA certificates. Both arguments are PEM text."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=authorities)
     if server:
-        context.num_tickets = 0  # a session that is resumed shows no certificate
-    with os.fdopen(os.memfd_create("reknit-key"), "wb", buffering=0) as file:  # `ssl` takes keys from files only
+        context.num_tickets = 0  # A resumed session would skip certificate verification.
+    with os.fdopen(os.memfd_create("reknit-key"), "wb", buffering=0) as file:  # `ssl` loads keys only from files.
         file.write(identity.encode())
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # never asked for at a terminal
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # Never prompt for a password.
     return context

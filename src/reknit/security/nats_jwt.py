@@ -1,4 +1,4 @@
-"""Ed25519 keys and signed claims, written as NATS wants them (nkeys, JWT version 2). Only the broker verifies them."""
+"""Creates NATS nkeys (Ed25519) and signed version 2 JWTs. Only the broker verifies them."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import binascii
 import json
 from typing import Any
 
-OPERATOR, ACCOUNT, USER = 14 << 3, 0, 20 << 3  # first bytes that make the letters O, A and U
+OPERATOR, ACCOUNT, USER = 14 << 3, 0, 20 << 3  # Prefix bytes that encode to the letters O, A and U.
 
 
 class NKey:
-    """A key pair of one of these kinds, from a seed of 32 bytes."""
+    """A NATS key pair for an operator, account or user, derived from a 32-byte seed."""
 
     def __init__(self, kind: int, seed: bytes) -> None:
-        # here: who has no key does not wait for this import
+        # Imported lazily, because unsecured clusters do not need it.
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
 
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
@@ -22,11 +22,11 @@ class NKey:
         self.public = base64.b32encode(raw + binascii.crc_hqx(raw, 0).to_bytes(2, "little")).decode()
 
     def sign(self, text: str) -> str:
-        """Return the signature of a text."""
+        """Return the base64url-encoded signature of `text`."""
         return _base64(self._key.sign(text.encode()))
 
     def issue(self, subject: str, name: str, **claims: Any) -> str:
-        """Return a JWT about the owner of a public key."""
+        """Return a signed JWT with the given claims about the public key `subject`."""
         body = {"iss": self.public, "sub": subject, "name": name, "nats": {**claims, "version": 2}}
         parts = ({"typ": "JWT", "alg": "ed25519-nkey"}, body)
         signed = ".".join(_base64(json.dumps(part).encode()) for part in parts)

@@ -1,1 +1,1 @@
-"""What all services share: the form of a reducer, and the one loop that runs it."""
+"""The event loop that runs a control plane service, and the interface of the service's decision function."""

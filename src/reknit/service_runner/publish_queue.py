@@ -1,4 +1,4 @@
-"""What a service has decided to say: published one after the other, nothing twice while it is under way."""
+"""The queue that publishes a service's events in order and deduplicates pending events."""
 
 from __future__ import annotations
 
@@ -15,64 +15,71 @@ from .reducer_types import Publication, TraceStart
 _DEADLINE = 5.0
 
 
-class Publications:
-    """The publications of one service; what fails is logged, and the reducer may ask again."""
+class PublishQueue:
+    """Publishes a service's events to the event log in order. Failures are logged, and the service may retry."""
 
     def __init__(self, bus: Bus, span: str) -> None:
         self._bus = bus
         self._span = span
         self._log = log.get("service")
         self._queue: asyncio.Queue[tuple[str, Publication, str, str, float]] = asyncio.Queue()
-        self.under_way: set[tuple[str, str, str]] = set()  # job, kind and id of what is neither published nor given up
+        self.pending: set[tuple[str, str, str]] = set()  # Job, event type and ID of each queued or in-flight event.
 
     @property
     def waiting(self) -> int:
-        """How many have not begun yet."""
+        """The number of events that are waiting to be published, excluding the one that is being sent."""
         return self._queue.qsize()
 
-    def ask(self, job: str, out: Publication, trace: str, reason: str) -> bool:
-        """Publish it, after all that was asked for before; False if the same is under way already.
+    def enqueue(self, job: str, out: Publication, trace: str, reason: str) -> bool:
+        """Queue an event to be published to the event log. Return False if the same event is already pending.
 
-        `trace` is that of what it follows from, "": of nothing, or it opens one of its own. `reason`: why, for the
-        trace.
+        `trace` is the traceparent of the cause; it is empty if there is none or the event starts a new trace. `reason`
+        is recorded in the span.
         """
         key = (job, kind_of(out.event), out.id)
-        if key in self.under_way:
+        if key in self.pending:
             return False
-        self.under_way.add(key)
+        self.pending.add(key)
         until = float("inf") if out.within is None else time.monotonic() + out.within
         self._queue.put_nowait((job, out, trace, reason, until))
         return True
 
     async def run(self) -> None:
-        """Publish, until cancelled."""
+        """Publish queued events until the task is canceled."""
         while True:
             job, out, trace, reason, until = await self._queue.get()
             kind = kind_of(out.event)
             deadline = min(_DEADLINE, until - time.monotonic())
             try:
                 if deadline <= 0.0:
-                    raise ControlPlaneUnreachable("what it was decided on is too long ago")
+                    raise ControlPlaneUnreachable("the event could not be published before its deadline")
                 await self._publish(job, out, trace, reason, deadline)
             except StaleWorld as error:
-                self._log.debug("somebody was faster", job=job, kind=kind, reason=str(error))
+                self._log.debug(
+                    "compare-and-set conflict: another instance published first", job=job, kind=kind, reason=str(error)
+                )
             except Unauthorized as error:
-                self._log.error("forbidden", job=job, kind=kind, reason=str(error))
+                self._log.error("not authorized to publish an event", job=job, kind=kind, reason=str(error))
             except ControlPlaneUnreachable as error:
-                self._log.warning("not published, will be decided again", job=job, kind=kind, reason=str(error))
-            except Exception as error:  # noqa: BLE001 - one bad publication must not end all that follow
-                self._log.error("not published", job=job, kind=kind, exc_info=error)
+                self._log.warning(
+                    "failed to publish an event; will retry if it is still needed",
+                    job=job,
+                    kind=kind,
+                    reason=str(error),
+                )
+            except Exception as error:  # noqa: BLE001 - one failed publication must not stop the queue
+                self._log.error("failed to publish an event", job=job, kind=kind, exc_info=error)
             finally:
-                self.under_way.discard((job, kind, out.id))
+                self.pending.discard((job, kind, out.id))
                 self._queue.task_done()
 
     async def all_done(self) -> None:
-        """Wait until nothing is under way."""
+        """Wait until all queued events have been published or dropped."""
         await self._queue.join()
 
     async def _publish(self, job: str, out: Publication, trace: str, reason: str, deadline: float) -> None:
-        began = time.time_ns()
-        root = None if trace or out.opens is None else _root(job, out.opens, began)
+        started_ns = time.time_ns()
+        root = None if trace or out.opens is None else _root(job, out.opens, started_ns)
         parent = root.trace if root else trace
         try:
             await self._bus.publish(
@@ -80,15 +87,15 @@ class Publications:
             )
         except ControlPlaneUnreachable:
             if root:
-                root.send()  # it may be stored all the same, and others go on with the trace
+                root.send()  # The event may have been stored anyway, in which case others continue the trace.
             raise
         if root:
             root.send()
         about = {"job": job, "kind": kind_of(out.event), "id": out.id, "reason": reason}
-        telemetry.add(parent, self._span, began, time.time_ns(), error=out.error, attributes=about)
+        telemetry.add(parent, self._span, started_ns, time.time_ns(), error=out.error, attributes=about)
 
 
-def _root(job: str, opening: TraceStart, now: int) -> telemetry.Root:
-    # a clock that is ahead of ours must not put the cause behind what follows from it
-    at = min(int(opening.since * 1e9) or now, now)
-    return telemetry.Root(opening.name, at=at, error=opening.error, attributes={"job": job})
+def _root(job: str, start: TraceStart, now: int) -> telemetry.Root:
+    # Clamp the start time, because the publisher's clock may be ahead of the local clock.
+    at = min(int(start.since * 1e9) or now, now)
+    return telemetry.Root(start.name, at=at, error=start.error, attributes={"job": job})

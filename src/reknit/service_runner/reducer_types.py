@@ -1,4 +1,7 @@
-"""What a reducer is told and what it answers. No clock, no chance, no I/O: reducers import this one."""
+"""The input and output types of a reducer, the pure function with which a control plane service makes decisions.
+
+Like reducers, this module uses no clocks, randomness or I/O.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from reknit.events import AnyPulse, Event
+from reknit.events import AnyHeartbeat, Event
 
 S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed."""
+    """A timer signal, which lets a control plane service make time-based decisions when no events arrive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
-    """A connection to the broker ended."""
+    """A notification that a client's connection to the broker has closed."""
 
     client_id: int
     name: str
@@ -26,70 +29,72 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class ReducerInput:
-    """One input of a reducer."""
+    """An event, heartbeat, timer tick or disconnect notification that is passed to a service's decision function."""
 
-    job: str  # whose
-    # what was said; or that time passed, or that a connection ended (both are told to every job).
-    event: Event | AnyPulse | Tick | Disconnected
-    now: float  # when this service heard it, seconds by its own monotonic clock
-    seq: int = 0  # place in the log, 0 for what is not on the log
-    live: bool = True  # False while the log is read at the start: what is asked for then is dropped
-    trace: str = ""  # traceparent of the event, or ""
-    id: str = ""  # the event's id, "" for what is not on the log
-    source: str = ""  # who said it, "" for what is not on the log
-    # when it was said by the speaker's clock, seconds since the epoch: for people only; 0 off the log.
+    job: str  # Name of the job that the input belongs to.
+    # Ticks and disconnect notifications are delivered to every job.
+    event: Event | AnyHeartbeat | Tick | Disconnected
+    now: float  # Time of receipt in seconds, on this service's monotonic clock.
+    seq: int = 0  # Stream sequence of the event; 0 for inputs that are not in the event log.
+    live: bool = True  # False during replay at startup, when the reducer's outputs are discarded.
+    trace: str = ""  # Traceparent of the event, if any.
+    id: str = ""  # ID of the event; empty for inputs that are not in the event log.
+    source: str = ""  # Publisher of the event; empty for inputs that are not in the event log.
+    # The publisher's timestamp in seconds since the epoch, for display only; 0 for inputs that are not in the event
+    # log.
     wall: float = 0.0
-    # seconds since the epoch by the broker's clock: of the log, when it was stored, which every reader of the log is
-    # told alike; of everything else, what that clock shows now as far as we know.
+    # Seconds since the epoch on the broker's clock. For an event, this is the time at which it was stored, which is the
+    # same for all readers. For other inputs, it is an estimate of the broker's current time.
     at: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class TraceStart:
-    """A trace that begins with a publication, if that is stored."""
+    """Describes a new distributed trace to start when an event is successfully published."""
 
-    name: str  # of its root, e.g. `worker.died`.
-    error: str = ""  # what went wrong, "" if nothing did
-    since: float = 0.0  # when the first word of it was said, seconds since the epoch; 0: at the publication
+    name: str  # Name of the root span, such as `worker.died`.
+    error: str = ""  # Error message of the root span, if any.
+    since: float = 0.0  # Start of the trace in seconds since the epoch; 0 means the time of publication.
 
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """A publication asked for."""
+    """An event that a service wants to publish to the event log, with its deduplication ID and publishing options."""
 
-    event: Event  # what to say
-    id: str  # names the decision: asked for twice with one id, by this or another process, it is stored once
-    # store only if this is the newest sequence of events of this kind in the job (0: none yet).
+    event: Event
+    id: str  # Deduplication ID. The broker stores only one event per ID, even across service instances.
+    # For compare-and-set: the expected sequence of the job's latest event of this type, or 0 if there is none.
     expect_last: int | None = None
-    trace: str = ""  # traceparent of what it follows from; "": of the input
-    opens: TraceStart | None = (
-        None  # the trace that it begins where `trace` names none; then the input's does not count
-    )
-    error: str = ""  # what went wrong, if it tells of that: marks its span
-    # seconds for which it is worth saying: what was seen at this moment may be taken back. None: any time.
+    trace: str = ""  # Traceparent of the cause. Defaults to the trace of the input.
+    opens: TraceStart | None = None  # A new trace to start instead of the input's trace, if `trace` is empty.
+    error: str = ""  # If the event reports a failure, the error message for its span.
+    # Seconds after which the event is dropped, because its evidence may be outdated. None means no limit.
     within: float | None = None
 
 
-ASK_AGAIN = 2.0  # seconds after which a publication that did not come back from the log is asked for again
+RETRY_AFTER = 2.0  # Seconds after which a publication that has not appeared in the event log is requested again.
 
 
-def not_on_the_way(
-    outs: Iterable[Publication], asked: Mapping[str, float], now: float
+def not_yet_requested(
+    publications: Iterable[Publication], requested: Mapping[str, float], now: float
 ) -> tuple[tuple[Publication, ...], dict[str, float]]:
-    """Return what has to be asked for, as it was not within `ASK_AGAIN`; and id -> when, of all that was by now."""
-    on_the_way = {id_: at for id_, at in asked.items() if now - at < ASK_AGAIN}
-    new = tuple(out for out in outs if out.id not in on_the_way)
-    return new, on_the_way | {out.id: now for out in new}
+    """Filter out the events that were already queued for publishing in the last `RETRY_AFTER` seconds.
+
+    Returns the remaining events, and the updated mapping from message IDs to the times at which they were queued.
+    """
+    recent = {id_: at for id_, at in requested.items() if now - at < RETRY_AFTER}
+    new = tuple(out for out in publications if out.id not in recent)
+    return new, recent | {out.id: now for out in new}
 
 
 @dataclass(frozen=True, slots=True)
 class Decision(Generic[S]):
-    """What a reducer makes of one input."""
+    """The result of a service's decision function: the new state, the events to publish and the actions to perform."""
 
-    state: S  # the state from now on
-    out: tuple[Publication, ...] = ()  # publications asked for
-    reason: str = ""  # why, in words, for the service's own log
-    # actions asked for, the service's own (frozen, hashable) dataclasses; done one after another, by `act`.
+    state: S  # The new state.
+    out: tuple[Publication, ...] = ()  # The events to publish.
+    reason: str = ""  # An explanation for the service's log.
+    # Service-specific actions (frozen, hashable dataclasses), which `Service.act` performs in order.
     do: tuple[Any, ...] = ()
-    # seconds until this job wants a tick of its own, before the next regular one; None: no need.
+    # Seconds until an extra tick for this job; None if the regular ticks suffice.
     wake: float | None = None

@@ -1,1 +1,1 @@
-"""What goes on in a job, folded from its log: for `reknit status`, the page and the alerts."""
+"""The status of a job as derived from its event log, for `reknit status`, the dashboard and the alert rules."""

@@ -17,7 +17,7 @@ Severity = Literal["info", "warning", "critical"]
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AlertDefinition:
-    """The declaration of an alert, or of one variant of an alert."""
+    """The name, severity, description and recommended action of one type of alert."""
 
     name: str  # The name that silences and routing rules match.
     variant: str = ""  # Distinguishes the forms or stages of one condition.
@@ -242,7 +242,7 @@ class AlertType(enum.Enum):
     STRAGGLER = AlertDefinition(
         name="straggler",
         severity="warning",
-        description="For 10 seconds, a worker has needed more than twice the median compute time per slot.",
+        description="For 10 seconds, a worker has needed more than twice the median compute time per micro-batch.",
         action="Check what else runs on the node, or declare its speed with `--label speed=...`.",
     )
     STRAGGLER_WORSENING = AlertDefinition(
@@ -297,7 +297,7 @@ def alerts_of(status: Status) -> dict[str, Any]:
 
 
 def with_alert(status: Status, event: Alert, wall: float) -> Status:
-    """Apply a raised or cleared alert. A late event of an earlier incident is ignored."""
+    """Return the job status after an alert was raised or cleared. Late events of earlier incidents are ignored."""
     key = (event.alert, event.subject)
     if event.number < status.numbers.get(key, 0):
         return status
@@ -310,12 +310,16 @@ def with_alert(status: Status, event: Alert, wall: float) -> Status:
 
 
 def with_silence(status: Status, event: AlertSilenced) -> Status:
-    """Apply an event that starts or ends a silence."""
+    """Return the job status after a user has silenced an alert or ended its silence."""
     return dataclasses.replace(status, silences={**status.silences, (event.alert, event.subject): event})
 
 
 def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None:
-    """Return the matching silence that ends last, even if it has expired. A node's silence covers its workers."""
+    """Return the user's request to silence an alert, or None if the alert was never silenced.
+
+    If several requests match, the one that ends last is returned, even if it has expired. Silencing a node also
+    silences its workers.
+    """
     worker = status.workers.get(subject)
     abouts = {subject, "", worker.node if worker is not None else ""}
     keys: list[Key] = [(name, about) for name in (alert, ALL) for about in sorted(abouts)]
@@ -324,7 +328,7 @@ def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None
 
 
 def silenced_until(status: Status, alert: str, subject: str) -> float:
-    """Return when an alert's silence ends, as a Unix time on the broker's clock, or 0 if it has no silence."""
+    """Return the Unix time until which an alert is silenced, on the broker's clock, or 0 if it was never silenced."""
     silence = silence_of(status, alert, subject)
     return silence.until if silence is not None else 0.0
 

@@ -1,4 +1,4 @@
-"""How a process ended, in words a person can act on: by its exit status, or as the log tells of a worker. Pure."""
+"""Pure functions that describe how a process exited, from its exit code or from a worker's exit event."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from reknit.events import WorkerExited, WorkerFailed
 
 
 def signal_name(code: int) -> str:
-    """Return `SIGKILL` for -9; empty for an exit that no signal caused."""
+    """Return the signal name for a negative exit code, such as `SIGKILL` for -9, or an empty string for other codes."""
     if code >= 0:
         return ""
     try:
@@ -18,47 +18,50 @@ def signal_name(code: int) -> str:
 
 
 def _signal_of(code: int) -> str:
-    """The same of known signals alone, also of a status as shells write it: 137 is SIGKILL."""
+    """Return the name of the known signal for an exit code, also in the shell's convention (137 is SIGKILL)."""
     name = signal_name(128 - code if code > 128 else code)
     return name if name.startswith("SIG") else ""
 
 
 def in_words(code: int, *, out_of_memory: bool = False, machine_short: bool | None = None) -> str:
-    """Describe an exit status, or minus a signal's number.
+    """Describe how a process exited, for use in an error message.
 
-    `out_of_memory`: the OOM killer's counter of our own cgroup rose meanwhile; `machine_short`: the machine's did,
-    though it may have been another process, None: not known.
+    Args:
+        code: The exit code, or the negated number of the signal that killed the process.
+        out_of_memory: Whether the OOM killer ran in this process's cgroup.
+        machine_short: Whether the OOM killer ran anywhere on the machine, possibly for another process. None if
+            unknown.
     """
     if code >= 0:
         return f"exited with code {code}"
-    words = f"killed by signal {-code} ({signal_name(code)})"
+    description = f"killed by signal {-code} ({signal_name(code)})"
     if out_of_memory:
-        return f"{words}, out of memory: the kernel's OOM killer chose it"
+        return f"{description}: out of memory, terminated by the kernel's OOM killer"
     if code == -signal.SIGKILL and machine_short:
-        return f"{words}, probably out of memory: the kernel's OOM killer ran on this machine meanwhile"
+        return f"{description}, probably out of memory: the kernel's OOM killer ran on this machine at the time"
     if code == -signal.SIGKILL and machine_short is False:
-        return f"{words} from outside: the kernel's OOM killer did not run"
-    return words
+        return f"{description} from another process: the kernel's OOM killer did not run"
+    return description
 
 
-def exit_in_words(event: WorkerExited) -> str:
-    """Say how a worker's process ended; one cause in one way, whether the signal or its own answer to it was faster."""
+def describe_worker_exit(event: WorkerExited) -> str:
+    """Describe how a worker process exited, naming the signal even if the worker handled it and exited by itself."""
     if event.out_of_memory:
-        return "killed for memory (out of memory)"
-    by = event.signal or _signal_of(event.code)
-    if event.expected and (by or not event.code):
-        return f"ended as asked ({by})" if by else "ended"
+        return "killed (out of memory)"
+    cause = event.signal or _signal_of(event.code)
+    if event.expected and (cause or not event.code):
+        return f"stopped as requested ({cause})" if cause else "exited normally"
     if event.code < 0:
-        return f"killed by signal {by or -event.code}"
-    return f"exited with code {event.code}" + (f" ({by})" if by else "")
+        return f"killed by signal {cause or -event.code}"
+    return f"exited with code {event.code}" + (f" ({cause})" if cause else "")
 
 
-def ended_well(event: WorkerExited) -> bool:
-    """True if it was to end, and its script did not fail over it."""
+def exited_cleanly(event: WorkerExited) -> bool:
+    """Return whether a worker's exit was expected and its script did not fail during the shutdown."""
     return event.expected and (event.code <= 0 or bool(_signal_of(event.code)))
 
 
 def last_line(event: WorkerFailed) -> str:
-    """Return the traceback's last line, or the error itself."""
+    """Return the last line of a failed worker's traceback, or its error message if there is no traceback."""
     lines = [line.strip() for line in event.traceback.splitlines() if line.strip()]
     return lines[-1] if lines else event.error

@@ -1,4 +1,4 @@
-"""What goes on in a job as plain values for JSON: what `reknit status --json` and the monitor's page show."""
+"""Converts the status of a job to the JSON report that `reknit status --json` and the dashboard use."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from reknit.leases.progress import progress_of
 from reknit.runtime.formatting import counted
 
 from .alerts import silenced_until
-from .status import SILENT, Status, Worker, by_weight, finite
+from .status import SILENT, Status, Worker, by_severity, finite
 from .worker_counts import spares_of
 
 
-def inexact_in_words(worker: str, difference: str) -> str:
-    """Say why a run is not exact; without a worker it is the script's doing."""
-    return f"{worker} takes part although {difference}" if worker else difference
+def describe_nondeterminism(worker: str, difference: str) -> str:
+    """Explain why a run is not bitwise reproducible. An empty `worker` means that the script is the cause."""
+    return f"{worker} was admitted although {difference}" if worker else difference
 
 
 def report(status: Status, now: float | None = None) -> dict[str, Any]:
-    """Return plain values for JSON: job, run, state, progress, world, workers, nodes, plan, leases, alerts, ….
+    """Return a job's state, progress, workers, nodes, checkpoints and alerts as a JSON-serializable dictionary.
 
-    `now`: the reader's monotonic time, for the age of heartbeats; None: built from the log alone.
+    `now` is the caller's monotonic time, from which the age of heartbeats is computed. Pass None if the status was
+    built from the event log alone.
     """
     world = None if status.ringless else status.world
     spec, end, plan = status.spec, status.finished, status.plan
@@ -36,7 +37,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "outcome": end.outcome if end else "",
         "reason": _reason(status),
         "root_worker": end.root_worker if end else "",
-        "failure": _some(status.failure, "worker rank error traceback") if status.failure else None,
+        "failure": _fields(status.failure, "worker rank error traceback") if status.failure else None,
         "state_hash": end.state_hash if end else "",
         "progress": _progress(status, now),
         "world": {
@@ -54,7 +55,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             _worker(worker, now, status.committed)
             | ({"rank": ranks[worker.worker]} if worker.worker in ranks else {})
             | ({"state": "leasing"} if worker.state == "starting" and worker.worker in status.leases.nodes else {})
-            for worker in _as_heard(status, now)
+            for worker in _workers_with_liveness(status, now)
         ],
         "lost": dict(status.lost),
         "inexact": dict(status.inexact),
@@ -63,15 +64,15 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
                 "node": n.node,
                 "host": n.host,
                 "up": n.up,
-                "load": n.pulse.load if n.pulse else None,
+                "load": n.heartbeat.load if n.heartbeat else None,
                 "restarts": n.restarts,
-                "flaps": max(n.comings - 1, 0),
+                "flaps": max(n.join_count - 1, 0),
             }
             for n in status.nodes.values()
         ],
         "hosts": _hosts(status),
         "plan": {
-            **_some(plan, "generation version slots reason"),
+            **_fields(plan, "generation version slots reason"),
             "ranges": {r.worker: [r.first, r.end] for r in plan.ranges},
         }
         if plan
@@ -79,21 +80,21 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "leases": progress_of(status.leases),
         "checkpoint": {
             "id": status.saving.checkpoint,
-            **_some(status.saving, "step path in_flight failed"),
+            **_fields(status.saving, "step path in_flight failed"),
             "memory": _in_memory(status),
         },
         "alerts": [
             {
-                **_some(alert, "alert variant subject severity reason suggestion details number"),
+                **_fields(alert, "alert variant subject severity reason suggestion details number"),
                 "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
                 "silenced_until": silenced_until(status, alert.alert, alert.subject),
             }
-            for alert in by_weight(status.alerts)
+            for alert in by_severity(status.alerts)
         ],
-        "silences": [_some(s, "alert subject until seconds reason") for _, s in sorted(status.silences.items())],
+        "silences": [_fields(s, "alert subject until seconds reason") for _, s in sorted(status.silences.items())],
         "worlds": [
             {
-                **_some(w, "generation status reason planned"),
+                **_fields(w, "generation status reason planned"),
                 "size": len(w.members),
                 "added": list(w.added),
                 "removed": list(w.removed),
@@ -106,16 +107,18 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
 
 
 def _in_memory(status: Status) -> dict[str, Any]:
-    """The newest copy of the state that nodes hold in memory: its steps, who has one, and what they take there."""
-    pulses = [n.pulse for n in status.nodes.values() if n.up and n.pulse is not None and n.pulse.copied >= 0]
+    """Describe the latest in-memory checkpoint: its step, the nodes that hold a copy, and its size in bytes."""
+    heartbeats = [
+        n.heartbeat for n in status.nodes.values() if n.up and n.heartbeat is not None and n.heartbeat.copied >= 0
+    ]
     return {
-        "step": max((p.copied for p in pulses), default=-1),
-        "nodes": sorted(p.node for p in pulses),
-        "bytes": max((p.copied_bytes for p in pulses), default=0),
+        "step": max((p.copied for p in heartbeats), default=-1),
+        "nodes": sorted(p.node for p in heartbeats),
+        "bytes": max((p.copied_bytes for p in heartbeats), default=0),
     }
 
 
-def _some(of: object, names: str) -> dict[str, Any]:
+def _fields(of: object, names: str) -> dict[str, Any]:
     return {name: getattr(of, name) for name in names.split()}
 
 
@@ -125,11 +128,11 @@ def _reason(status: Status) -> str:
     awaiting = (
         f"waiting for {status.world.awaiting}" if status.world and status.world.awaiting and not status.ringless else ""
     )
-    return awaiting or status.stopping or (status.trouble if status.state == "degraded" else "")
+    return awaiting or status.stopping or (status.degraded_reason if status.state == "degraded" else "")
 
 
 def _hosts(status: Status) -> list[dict[str, Any]]:
-    """The listed hosts, each with the nodes that are up on it; none: it is awaited."""
+    """Return each host of the job's host list with its running nodes. A host without nodes has not joined yet."""
     on: dict[str, list[str]] = {host.host: [] for host in status.hosts}
     listed = Listed(status.hosts)
     for node in status.nodes.values():
@@ -139,48 +142,51 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
     return [{"host": h.host, "slots": h.slots, "nodes": on[h.host]} for h in status.hosts]
 
 
-def _as_heard(status: Status, now: float | None) -> list[Worker]:
-    """All workers; one that waits outside of the world is `silent` if nothing is heard of its node, while others are.
+def _workers_with_liveness(status: Status, now: float | None) -> list[Worker]:
+    """Return all workers, marking joining workers as `unresponsive` if their node sends no heartbeats.
 
-    A node that is cut off or has no power says no more, and nobody else does for a minute.
+    A node that loses power or its network publishes no event, and its departure is not recorded for a minute. No worker
+    is marked if the heartbeats of all nodes are missing.
     """
     workers = _in_ring_order(status)
 
-    def unheard(heard: float | None) -> bool:
-        return now is not None and (heard is None or now - heard > SILENT)
+    def is_overdue(last_heartbeat: float | None) -> bool:
+        return now is not None and (last_heartbeat is None or now - last_heartbeat > SILENT)
 
-    quiet = {name for name, node in status.nodes.items() if node.up and unheard(node.heard)}
-    if not quiet or len(quiet) == sum(node.up for node in status.nodes.values()):
+    unresponsive = {name for name, node in status.nodes.items() if node.up and is_overdue(node.last_heartbeat)}
+    if not unresponsive or len(unresponsive) == sum(node.up for node in status.nodes.values()):
         return workers
     return [
-        dataclasses.replace(w, state="silent", note=f"nothing is heard of {w.node}")
-        if w.node in quiet and unheard(w.heard) and w.state in ("starting", "ready", "learning")
+        dataclasses.replace(w, state="unresponsive", note=f"no heartbeat from {w.node}")
+        if w.node in unresponsive and is_overdue(w.last_heartbeat) and w.state in ("starting", "ready", "syncing")
         else w
         for w in workers
     ]
 
 
 def _in_ring_order(status: Status) -> list[Worker]:
-    inside = list(status.members)
-    members = {w.worker for w in inside}
+    in_ring = list(status.members)
+    members = {w.worker for w in in_ring}
     rest = [w for name, w in sorted(status.workers.items()) if name not in members]
-    return inside + rest
+    return in_ring + rest
 
 
 def _progress(status: Status, now: float | None) -> dict[str, Any]:
-    pulses = [w.pulse for w in status.members if w.pulse is not None and now is not None]
-    ahead = max(pulses, key=lambda p: (p.generation, p.committed), default=None)
+    heartbeats = [w.heartbeat for w in status.members if w.heartbeat is not None and now is not None]
+    ahead = max(heartbeats, key=lambda p: (p.generation, p.committed), default=None)
     committed = max(status.committed, ahead.committed if ahead else 0)
     terms = status.terms
-    rate = max((p.rate for p in pulses), default=0.0) if status.state in ("running", "degraded", "stopping") else 0.0
+    rate = (
+        max((p.rate for p in heartbeats), default=0.0) if status.state in ("running", "degraded", "stopping") else 0.0
+    )
     samples = ahead.samples if ahead and ahead.samples else 0
     left, per_step = max(status.steps - committed, 0), ahead.step_seconds if ahead else 0.0
     loss = ahead.loss if ahead is not None and ahead.loss is not None else status.loss
     return {
         "committed": committed,
         "steps": status.steps,
-        # by the steps: a worker that has yet to restore the state is heard to be in the first epoch
-        "epoch": committed // status.steps_an_epoch if status.steps_an_epoch else 0,
+        # Derive the epoch from the steps, because a worker reports epoch 0 until it has restored the state.
+        "epoch": committed // status.steps_per_epoch if status.steps_per_epoch else 0,
         "epochs": terms.epochs if terms and status.steps else 0,
         "samples": samples,
         "rate": finite(rate),
@@ -192,27 +198,29 @@ def _progress(status: Status, now: float | None) -> dict[str, Any]:
     }
 
 
-def learning_in_words(worker: Worker, committed: int) -> str:
-    """Say how far a worker is that learns; empty for others."""
-    if worker.state != "learning":
+def describe_sync_progress(worker: Worker, committed: int) -> str:
+    """Describe how far a joining worker is with copying the training state; empty if the worker is not doing so."""
+    if worker.state != "syncing":
         return ""
-    if worker.pulse is None or worker.pulse.committed <= 0:
-        return "receives the state"
-    behind = committed - worker.pulse.committed
+    if worker.heartbeat is None or worker.heartbeat.committed <= 0:
+        return "receiving the state"
+    behind = committed - worker.heartbeat.committed
     return f"{counted(behind, 'step')} behind" if behind > 0 else "up to date"
 
 
 def _worker(worker: Worker, now: float | None, committed: int) -> dict[str, Any]:
-    pulse = worker.pulse
-    plain: dict[str, Any] = {
-        **_some(worker, "worker incarnation node pid state stuck"),
-        "note": learning_in_words(worker, committed) or worker.note,
+    heartbeat = worker.heartbeat
+    fields: dict[str, Any] = {
+        **_fields(worker, "worker incarnation node pid state stuck"),
+        "note": describe_sync_progress(worker, committed) or worker.note,
         "log": worker.exit.log if worker.exit else "",
     }
-    if pulse is not None:
-        plain |= {
-            **_some(pulse, "phase step slots rss"),
-            **{k: finite(v) for k, v in _some(pulse, "in_phase rate step_seconds compute_seconds loss").items()},
-            "silent": max(now - worker.heard, 0.0) if now is not None and worker.heard is not None else None,
+    if heartbeat is not None:
+        fields |= {
+            **_fields(heartbeat, "phase step slots rss"),
+            **{k: finite(v) for k, v in _fields(heartbeat, "in_phase rate step_seconds compute_seconds loss").items()},
+            "silent": max(now - worker.last_heartbeat, 0.0)
+            if now is not None and worker.last_heartbeat is not None
+            else None,
         }
-    return plain
+    return fields

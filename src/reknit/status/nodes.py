@@ -1,58 +1,59 @@
-"""The state of each node of a job, as derived from the event log and shown by `reknit status --nodes`.
-
-Pure, as `status` is.
-"""
+"""Pure functions that derive the state of a job's nodes from the event log, for `reknit status --nodes`."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import Any
 
-from reknit.events import AgentJoined, AgentLeft, Event, NodeHeld, WorkerExited
+from reknit.events import AgentJoined, AgentLeft, Event, NodeQuarantined, WorkerExited
 from reknit.run import lifecycle
 
 from .status import GONE, SILENT, Node, Status, Worker, finite
 
 
-def with_node(status: Status, event: AgentJoined | AgentLeft | NodeHeld, wall: float = 0.0, seq: int = 0) -> Status:
-    """Take in that a node came, left, or is kept out."""
+def with_node(
+    status: Status, event: AgentJoined | AgentLeft | NodeQuarantined, wall: float = 0.0, seq: int = 0
+) -> Status:
+    """Apply an event that reports that a node joined, left or was quarantined."""
     known = status.nodes.get(event.node) or Node(event.node)
     match event:
         case AgentJoined():
-            if status.interrupted:  # all had gone, and are given back: who was missing then is not missed now
-                status = dataclasses.replace(status, lost={}, apart=frozenset())
+            if status.interrupted:  # The job resumes after all nodes had left, so earlier losses no longer apply.
+                status = dataclasses.replace(status, lost={}, partitioned=frozenset())
             known = dataclasses.replace(
                 known,
                 host=event.host,
                 labels=event.labels,
-                room=event.room,
+                capacity=event.capacity,
                 up=True,
                 left="",
                 left_at=0.0,
                 arrival=seq,
-                pulse=None,
-                heard=None,
-                comings=known.comings + (not event.again or not known.comings),
+                heartbeat=None,
+                last_heartbeat=None,
+                join_count=known.join_count + (not event.again or not known.join_count),
             )
-            if not event.again:  # else it is the same agent, and says it once more
-                status = _without_workers(status, event.node, "its agent was started anew")
+            if not event.again:  # A repeated announcement comes from the same agent, whose workers are still running.
+                status = _without_workers(status, event.node, "its agent was restarted")
         case AgentLeft():
             lives = any(w.node == event.node and w.state not in GONE for w in status.workers.values())
-            if lifecycle.is_old_news(event, known.arrival, lives=lives):
+            if lifecycle.is_stale_leave(event, known.arrival, has_live_process=lives):
                 return status
-            known = dataclasses.replace(known, up=False, left=event.reason, left_at=wall, pulse=None, heard=None)
+            known = dataclasses.replace(
+                known, up=False, left=event.reason, left_at=wall, heartbeat=None, last_heartbeat=None
+            )
             status = _without_workers(status, event.node, f"its node left: {event.reason}")
-        case NodeHeld():
+        case NodeQuarantined():
             known = dataclasses.replace(known, held={**known.held, event.cause: event})
     return _put(status, known)
 
 
-def _without_workers(status: Status, node: str, why: str) -> Status:
-    """End those of a node's workers of whom nobody else will say it: no member goes without a new world."""
-    inside = {m.worker for m in status.world.members} if status.world else set()
+def _without_workers(status: Status, node: str, reason: str) -> Status:
+    """Mark a node's workers as dead in the job status, except those that a membership change has yet to remove."""
+    members = {m.worker for m in status.world.members} if status.world else set()
     workers = {
-        name: dataclasses.replace(w, state="dead", note=why, current=False, pulse=None)
-        if w.node == node and name not in inside and w.state not in GONE
+        name: dataclasses.replace(w, state="dead", note=reason, current=False, heartbeat=None)
+        if w.node == node and name not in members and w.state not in GONE
         else w
         for name, w in status.workers.items()
     }
@@ -60,19 +61,19 @@ def _without_workers(status: Status, node: str, why: str) -> Status:
 
 
 def seen(status: Status, event: Event, wall: float) -> Status:
-    """Note when a node was last heard of; what is said about it by others does not count."""
+    """Record the time of a node's latest event. Events that other processes publish about the node are ignored."""
     node = status.nodes.get(getattr(event, "node", ""))
-    said_by_others = isinstance(event, NodeHeld) or (isinstance(event, AgentLeft) and event.arrival > 0)
-    if node is None or said_by_others:
+    from_other_process = isinstance(event, NodeQuarantined) or (isinstance(event, AgentLeft) and event.arrival > 0)
+    if node is None or from_other_process:
         return status
     return _put(status, dataclasses.replace(node, seen=max(node.seen, wall)))
 
 
 def count_exit(status: Status, worker: Worker, event: WorkerExited) -> Status:
-    """Count an end that nobody asked for; a script that never took part and ended well is none."""
+    """Count an unexpected worker exit for its node. A script that exits successfully without joining is not counted."""
     node = status.nodes.get(event.node)
-    well = worker.state in ("finished", "leaving") or (event.code == 0 and worker.state == "starting")
-    if node is None or event.expected or worker.exit is not None or well:
+    clean_exit = worker.state in ("finished", "leaving") or (event.code == 0 and worker.state == "starting")
+    if node is None or event.expected or worker.exit is not None or clean_exit:
         return status
     return _put(status, dataclasses.replace(node, restarts=node.restarts + 1))
 
@@ -84,52 +85,61 @@ def _put(status: Status, node: Node) -> Status:
 def nodes(
     status: Status, now: float | None = None, wall: float | None = None, *, live: bool = True
 ) -> list[dict[str, Any]]:
-    """Return one dict a node, by name.
+    """Return a JSON-serializable description of each node of a job, sorted by name.
 
-    Keys: node, host, labels, state, up, load, workers (alive), members (in the world), restarts (unexpected exits of
-    its workers), flaps (how often it came back), held_until and quarantined_until (seconds since the epoch by the
-    broker's clock, 0: never), reason (why it is gone, silent or kept out), seen (when, of its newest event; heartbeats
-    after it are not in the log), silent (since the newest heartbeat that the reader heard, seconds; None: it heard
-    none), gone_at (seconds since the epoch, 0 while it is there; of one that did not leave its newest event).
+    Args:
+        status: The status of the job.
+        now: The caller's monotonic time. If None, only the event log is used, and no node is `unresponsive`.
+        wall: The current Unix time on the broker's clock. If None, no node is reported as quarantined.
+        live: Whether any process of the job is running. If not, nodes without heartbeats are `gone`.
 
-    States: `up`; `held` and `quarantined`, up and kept out at `wall` (None: nobody is); `silent`, nothing says that it
-    is gone, and no heartbeat of it is heard at `now` (None: the log alone is known, nobody is silent); `gone`, which
-    with `live` false, where nobody of the job is there, who is not heard is too.
+    Returns:
+        One dictionary per node. Besides `node`, `host`, `labels`, `up` and `load`, it has these keys:
+
+        - `state`: `up`, `quarantined` (for flapping or repeated failures), `unresponsive` (no recent heartbeat) or
+          `gone`.
+        - `reason`: Why the state is not `up`.
+        - `workers`, `members`: The number of running workers, and of workers in the current generation.
+        - `restarts`, `flaps`: The number of unexpected worker exits, and of times that the node rejoined.
+        - `held_until`, `quarantined_until`: The Unix time at which each kind of quarantine ends, or 0.
+        - `seen`: The Unix time of the node's latest event. Heartbeats do not count.
+        - `silent`: The seconds since the latest heartbeat, or None if none was received.
+        - `gone_at`: The Unix time at which the node left or was last seen, or 0 if it is not `gone`.
     """
     return [_node(status, node, now, wall, live) for _, node in sorted(status.nodes.items())]
 
 
 def _node(status: Status, node: Node, now: float | None, wall: float | None, live: bool) -> dict[str, Any]:
-    until = {cause: told.until for cause, told in node.held.items()}
-    kept = [told for told in node.held.values() if wall is not None and told.until > wall]
-    longest = max(kept, key=lambda told: told.until, default=None)
+    until = {cause: quarantine.until for cause, quarantine in node.held.items()}
+    active = [quarantine for quarantine in node.held.values() if wall is not None and quarantine.until > wall]
+    longest = max(active, key=lambda quarantine: quarantine.until, default=None)
     workers = [w for w in status.workers.values() if w.node == node.node]
-    inside = {m.worker for m in status.world.members} if status.world and status.finished is None else set()
-    silent = max(now - node.heard, 0.0) if now is not None and node.heard is not None else None
+    members = {m.worker for m in status.world.members} if status.world and status.finished is None else set()
+    silent = max(now - node.last_heartbeat, 0.0) if now is not None and node.last_heartbeat is not None else None
     state, reason, gone_at = "up", "", 0.0
     if not node.up:
         state, reason, gone_at = "gone", node.left, node.left_at
     elif now is not None and (silent is None or silent > SILENT):
         if live:
-            state = "silent"
-            reason = "no heartbeat of its agent is heard: killed, stopped, or cut off"
+            state = "unresponsive"
+            reason = "no heartbeat from its agent, which may be killed, stopped or unreachable"
         else:
             over = status.finished is not None
             state, gone_at = "gone", node.seen
-            reason = "the run is over" if over else "nobody of the job is heard, and it did not say that it leaves"
+            reason = "the run has finished" if over else "the job is not running, and the node did not report leaving"
     elif longest is not None:
-        state, reason = "quarantined" if longest.cause == "failing" else "held", longest.reason
+        state, reason = "quarantined", longest.reason
     return {
         "node": node.node,
         "host": node.host,
         "labels": dict(node.labels),
         "state": state,
         "up": node.up,
-        "load": finite(node.pulse.load) if node.pulse else None,
+        "load": finite(node.heartbeat.load) if node.heartbeat else None,
         "workers": sum(w.state not in GONE and w.state != "refused" for w in workers) if state != "gone" else 0,
-        "members": sum(w.worker in inside for w in workers),
+        "members": sum(w.worker in members for w in workers),
         "restarts": node.restarts,
-        "flaps": max(node.comings - 1, 0),
+        "flaps": max(node.join_count - 1, 0),
         "held_until": until.get("flapping", 0.0),
         "quarantined_until": until.get("failing", 0.0),
         "reason": reason,

@@ -1,7 +1,7 @@
 """Derives the status of a job from its events and heartbeats. All functions are pure.
 
-`see` applies one event of the log, and `hear` applies one heartbeat. The updates of nodes and alerts are in
-`reknit.status.nodes` and `reknit.status.alerts`.
+`apply_event` applies one event from the event log, and `apply_heartbeat` applies one heartbeat. The updates of nodes
+and alerts are in `reknit.status.nodes` and `reknit.status.alerts`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from reknit.events import (
     AgentLeft,
     Alert,
     AlertSilenced,
-    AnyPulse,
+    AnyHeartbeat,
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRequested,
@@ -26,12 +26,12 @@ from reknit.events import (
     JobFinished,
     JobInexact,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     Member,
     ModeSelected,
     NodeHeartbeat,
-    NodeHeld,
+    NodeQuarantined,
     NodeReady,
     RingRecovered,
     ShardsPlanned,
@@ -53,11 +53,21 @@ from reknit.leases import state
 from reknit.run import lifecycle
 
 from .alerts import alerts_of, with_alert, with_silence
-from .exit_status import ended_well, exit_in_words, last_line
+from .exit_status import describe_worker_exit, exited_cleanly, last_line
 from .nodes import count_exit, seen, with_node
-from .status import GONE, MOST_LOSSES, MOST_WORLDS, Node, Saving, Status, Worker, WorldLine, finite
+from .status import (
+    GONE,
+    MAX_LOSS_POINTS,
+    MAX_MEMBERSHIP_RECORDS,
+    MembershipRecord,
+    Node,
+    Saving,
+    Status,
+    Worker,
+    finite,
+)
 
-WorkerTold = (
+WorkerEvent = (
     WorkerStarted
     | WorkerRegistered
     | WorkerRefused
@@ -71,17 +81,22 @@ WorkerTold = (
 )
 
 
-def see(status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0) -> Status:
-    """Take in one event of the log, heard at `now` (monotonic) and said at `wall` (seconds since the epoch).
+def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0) -> Status:
+    """Return the job status after applying one event from the event log.
 
-    With `seq` 0 its place is not told: then late words of an agent before the present one count too.
+    Args:
+        status: The status before the event.
+        event: The event to apply.
+        now: The monotonic time at which the event was received.
+        wall: The Unix time at which the event was published.
+        seq: The event's stream sequence. If it is 0, stale events about a node's previous agent cannot be ignored.
     """
-    leases = state.see(status.leases, event)
-    status = seen(_see(status, event, now, wall, seq), event, wall)
+    leases = state.apply_event(status.leases, event)
+    status = seen(_dispatch(status, event, now, wall, seq), event, wall)
     return status if status.leases is leases else dataclasses.replace(status, leases=leases)
 
 
-def _see(  # noqa: C901, PLR0911, PLR0912 - one line a kind
+def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     status: Status, event: Event, now: float, wall: float, seq: int
 ) -> Status:
     change, over = dataclasses.replace, status.finished is not None
@@ -95,14 +110,14 @@ def _see(  # noqa: C901, PLR0911, PLR0912 - one line a kind
         case JobSubmitted() if lifecycle.begins(event, status.run, over=over):
             return _submitted(status, event, now)
         case JobScaled():
-            return change(status, wanted=event.workers, lost={}, apart=frozenset())
-        case JobStopAsked():
-            return change(status, stopping=event.reason or "asked to stop")
+            return change(status, wanted=event.workers, lost={}, partitioned=frozenset())
+        case JobStopRequested():
+            return change(status, stopping=event.reason or "stop requested")
         case JobInexact() if event.run == status.run:
             return change(status, inexact={**status.inexact, event.worker: event.difference})
         case JobFinished() if lifecycle.ends(event, status.run, over=over):
-            return change(status, finished=event, lost={}, apart=frozenset())
-        case AgentJoined() | AgentLeft() | NodeHeld():
+            return change(status, finished=event, lost={}, partitioned=frozenset())
+        case AgentJoined() | AgentLeft() | NodeQuarantined():
             return with_node(status, event, wall, seq)
         case HostsListed() if event.run == status.run:
             return change(status, hosts=event.hosts)
@@ -123,47 +138,47 @@ def _see(  # noqa: C901, PLR0911, PLR0912 - one line a kind
             return with_alert(status, event, wall)
         case AlertSilenced():
             return with_silence(status, event)
-    return _apply_worker_event(status, event, now) if isinstance(event, WorkerTold) else status
+    return _apply_worker_event(status, event, now) if isinstance(event, WorkerEvent) else status
 
 
-def hear(status: Status, pulse: AnyPulse, now: float) -> Status:
-    """Take in one heartbeat; those of an older incarnation, or of nobody known, change nothing."""
-    return hear_all(status, ((pulse, now),))
+def apply_heartbeat(status: Status, heartbeat: AnyHeartbeat, now: float) -> Status:
+    """Update the job status with one heartbeat. Heartbeats of unknown or replaced worker processes are ignored."""
+    return apply_heartbeats(status, ((heartbeat, now),))
 
 
-def hear_all(status: Status, pulses: Iterable[tuple[AnyPulse, float]]) -> Status:
-    """Take in heartbeats, each with when it was heard; of a thousand workers that is far cheaper than one by one."""
+def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Status:
+    """Update the job status with a batch of (heartbeat, receive time) pairs, which is faster than one at a time."""
     nodes, workers = dict(status.nodes), dict(status.workers)
-    for pulse, now in _with_ranks(pulses):
-        if isinstance(pulse, NodeHeartbeat):
-            node = nodes.get(pulse.node) or Node(pulse.node)
-            nodes[pulse.node] = dataclasses.replace(node, pulse=pulse, heard=now)
+    for heartbeat, now in _with_ranks(heartbeats):
+        if isinstance(heartbeat, NodeHeartbeat):
+            node = nodes.get(heartbeat.node) or Node(heartbeat.node)
+            nodes[heartbeat.node] = dataclasses.replace(node, heartbeat=heartbeat, last_heartbeat=now)
             continue
-        worker = workers.get(pulse.worker)
-        if worker is None or worker.incarnation != pulse.incarnation:
+        worker = workers.get(heartbeat.worker)
+        if worker is None or worker.incarnation != heartbeat.incarnation:
             continue
-        workers[pulse.worker] = dataclasses.replace(worker, pulse=pulse, heard=now)
-        if (pulse.generation, pulse.committed) > status.ahead:
-            status = _furthest(status, pulse, now)
+        workers[heartbeat.worker] = dataclasses.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
+        if (heartbeat.generation, heartbeat.committed) > status.ahead:
+            status = _apply_progress(status, heartbeat, now)
     return dataclasses.replace(status, nodes=nodes, workers=workers)
 
 
-def _with_ranks(pulses: Iterable[tuple[AnyPulse, float]]) -> Iterator[tuple[AnyPulse, float]]:
-    """Yield heartbeats, including those of ranks, which are part of their node's heartbeat."""
-    for pulse, now in pulses:
-        yield pulse, now
-        if isinstance(pulse, NodeHeartbeat):
-            yield from ((rank, now) for rank in pulse.ranks)
+def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tuple[AnyHeartbeat, float]]:
+    """Yield each heartbeat, followed by the per-rank heartbeats that are embedded in it if it comes from a node."""
+    for heartbeat, now in heartbeats:
+        yield heartbeat, now
+        if isinstance(heartbeat, NodeHeartbeat):
+            yield from ((rank, now) for rank in heartbeat.ranks)
 
 
-def _furthest(status: Status, pulse: WorkerHeartbeat, now: float) -> Status:
-    """Take in how far the run is: only who is furthest tells of the newest step."""
-    moved = now if pulse.committed > 0 else status.moved
-    status = dataclasses.replace(status, ahead=(pulse.generation, pulse.committed), moved=moved)
-    if pulse.loss_finite and pulse.loss is not None and finite(pulse.loss) is not None:
-        return dataclasses.replace(status, not_finite=-1, finite_at=pulse.committed)
-    if not pulse.loss_finite and status.not_finite < 0:
-        return dataclasses.replace(status, not_finite=max(pulse.committed - 1, 0))
+def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> Status:
+    """Update the run's progress from the heartbeat of the worker that has committed the most steps."""
+    moved = now if heartbeat.committed > 0 else status.moved
+    status = dataclasses.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
+    if heartbeat.loss_finite and heartbeat.loss is not None and finite(heartbeat.loss) is not None:
+        return dataclasses.replace(status, not_finite=-1, finite_at=heartbeat.committed)
+    if not heartbeat.loss_finite and status.not_finite < 0:
+        return dataclasses.replace(status, not_finite=max(heartbeat.committed - 1, 0))
     return status
 
 
@@ -175,7 +190,9 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         mode=event.mode,
         changed=now,
         nodes={
-            name: Node(name, node.host, labels=node.labels, room=node.room, seen=node.seen, arrival=node.arrival)
+            name: Node(
+                name, node.host, labels=node.labels, capacity=node.capacity, seen=node.seen, arrival=node.arrival
+            )
             for name, node in status.nodes.items()
             if node.up
         },
@@ -185,11 +202,11 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
 
 
 def _restored(status: Status, event: CheckpointRestored) -> Status:
-    """Whoever restored has the state: the others learn from it."""
+    """Update the job status after a worker has loaded a checkpoint, rolling back the step count and loss curve."""
     worker = status.workers.get(event.worker)
     role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
     workers = status.workers
-    if worker is not None and role is not None and worker.state == "learning":
+    if worker is not None and role is not None and worker.state == "syncing":
         workers = {**workers, event.worker: dataclasses.replace(worker, state=role, current=True)}
     losses = tuple(point for point in status.losses if point[0] < event.step)
     saving = dataclasses.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
@@ -221,11 +238,11 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
         return status
     if finite(event.loss) is None:
         if count < status.finite_at and status.not_finite < 0:
-            return dataclasses.replace(status, loss=event.loss)  # records come late: it is finite again by now
+            return dataclasses.replace(status, loss=event.loss)  # This record is stale: a later loss was finite.
         first = event.last if status.not_finite < 0 else status.not_finite
         return dataclasses.replace(status, loss=event.loss, not_finite=first)
     losses = (*status.losses, (event.last, event.loss))
-    losses = losses[::2] if len(losses) > MOST_LOSSES else losses
+    losses = losses[::2] if len(losses) > MAX_LOSS_POINTS else losses
     return dataclasses.replace(status, loss=event.loss, losses=losses, not_finite=-1)
 
 
@@ -240,16 +257,17 @@ def _saving(
         case CheckpointWritten():
             last = last_checkpoint_id(run_of(event.checkpoint), event.step, event.generation)
             if event.checkpoint == last != saving.checkpoint:
-                return dataclasses.replace(saving, in_flight=event.checkpoint, begun=True)  # nobody asks for that one
+                # The final checkpoint is written without a request.
+                return dataclasses.replace(saving, in_flight=event.checkpoint, begun=True)
             begun = saving.begun or event.checkpoint == saving.in_flight
             return saving if begun == saving.begun else dataclasses.replace(saving, begun=begun)
         case CheckpointCommitted():
             return Saving(event.step, event.checkpoint, event.path, now)
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
-            return saving  # each writer says it of its own part, and one may be late: the checkpoint is there
+            return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():
             in_flight = "" if saving.in_flight == event.checkpoint else saving.in_flight
-            # one that was asked for at a later step than the run stops at is followed by the last one: nothing failed
+            # A checkpoint that the final checkpoint superseded does not count as a failure.
             counts = not event.superseded
             return dataclasses.replace(
                 saving,
@@ -261,14 +279,14 @@ def _saving(
             )
 
 
-def _apply_worker_event(status: Status, event: WorkerTold, now: float) -> Status:
-    """Take in what is said of a worker."""
+def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Status:
+    """Update the job status with an event about one worker, such as its start, failure or exit."""
     name, incarnation = event.worker, event.incarnation
     known = status.workers.get(name)
     if known is not None and incarnation < known.incarnation:
         return status
     if isinstance(event, WorkerUnreachable) and not (event.refused or event.lost):
-        return status  # no answer alone says nothing
+        return status  # A timeout alone does not prove that the worker has failed.
     if known is None or incarnation > known.incarnation:
         known = Worker(name, incarnation, since=now)
     if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
@@ -276,18 +294,18 @@ def _apply_worker_event(status: Status, event: WorkerTold, now: float) -> Status
     members = status.world.members if status.world is not None else ()
     role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), "")
     if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
-        return status  # its connection is new
-    worker = _told(known, event)
+        return status  # The worker registered again after reconnecting to the broker.
+    worker = _update_worker(known, event)
     if isinstance(event, WorkerExited):
         status = count_exit(status, known, event)
-    if isinstance(event, WorkerCaughtUp) and known.state == "learning" and role:
+    if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and role:
         worker = dataclasses.replace(worker, state=role)
-    if isinstance(event, WorkerRegistered) and status.teaches:
-        worker = dataclasses.replace(worker, state="learning")
+    if isinstance(event, WorkerRegistered) and status.has_state_source:
+        worker = dataclasses.replace(worker, state="syncing")
     return dataclasses.replace(status, workers={**status.workers, name: worker})
 
 
-def _told(worker: Worker, event: WorkerTold) -> Worker:  # noqa: PLR0911 - one return a kind of event
+def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR0911 - One case per event type.
     change = dataclasses.replace
     match event:
         case WorkerStarted():
@@ -295,14 +313,14 @@ def _told(worker: Worker, event: WorkerTold) -> Worker:  # noqa: PLR0911 - one r
         case WorkerRegistered():
             return change(worker, node=event.node, pid=event.pid, state="ready", note="", current=False)
         case WorkerCaughtUp():
-            note = f"caught up at step {event.step}" if worker.state == "learning" else worker.note
-            state = "ready" if worker.state == "learning" else worker.state
+            note = f"caught up at step {event.step}" if worker.state == "syncing" else worker.note
+            state = "ready" if worker.state == "syncing" else worker.state
             return change(worker, state=state, note=note, current=True)
         case WorkerRefused():
             return change(worker, state="refused", note=event.reason)
         case WorkerExited():
-            state = "finished" if ended_well(event) and worker.state != "lost" else "dead"
-            return change(worker, node=event.node, state=state, note=exit_in_words(event), exit=event, stuck="")
+            state = "finished" if exited_cleanly(event) and worker.state != "lost" else "dead"
+            return change(worker, node=event.node, state=state, note=describe_worker_exit(event), exit=event, stuck="")
         case WorkerFailed():
             return change(worker, note=last_line(event))
         case WorkerLeaving():
@@ -310,14 +328,14 @@ def _told(worker: Worker, event: WorkerTold) -> Worker:  # noqa: PLR0911 - one r
         case WorkerFinished():
             return change(worker, state="finished", note=f"finished after step {event.step}")
         case WorkerUnreachable():
-            note = event.error if event.lost else f"nobody listens at {event.address} any more"
+            note = event.error if event.lost else f"connection to {event.address} was refused"
             return worker if worker.state in GONE else change(worker, state="lost", note=note, current=False)
         case WorkerStuck():
             return change(worker, stuck="" if event.state.startswith(("R", "S")) else event.state)
 
 
 def _apply_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
-    """Take in a world: who is in it, who was lost, who learns."""
+    """Apply a membership change in ring mode, and update which workers are active, lost or syncing."""
     if world.run != status.run:
         status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
     if status.world is not None and world.generation <= status.world.generation:
@@ -328,16 +346,16 @@ def _apply_membership_change(status: Status, world: WorldChanged, now: float, wa
     for name in world.removed:
         worker = workers.get(name)
         if worker is not None and worker.incarnation > before.get(name, worker.incarnation):
-            lost[name] = world.reason  # the life that was removed; the next one of that name is here already
+            lost[name] = world.reason  # The removed incarnation has already been replaced by a newer one.
         elif worker is not None and worker.state not in ("leaving", "finished"):
             lost[name] = world.reason
             state = "dead" if worker.exit else "lost"
             workers[name] = dataclasses.replace(worker, state=state, note=world.reason, current=False)
-    _take_in(workers, world, now)
+    _update_members(workers, world, now)
     resumes = world.status == "running" and (status.world is None or status.world.status != "running")
     filled = 0 < status.wanted <= len(members)
     lost = {} if filled or world.status == "finished" else {w: why for w, why in lost.items() if w not in members}
-    line = WorldLine(
+    line = MembershipRecord(
         world.generation,
         world.status,
         tuple(m.worker for m in world.members),
@@ -354,22 +372,25 @@ def _apply_membership_change(status: Status, world: WorldChanged, now: float, wa
         began=now if resumes else status.began,
         workers=workers,
         lost=lost,
-        apart=(status.apart | frozenset(world.apart)) & lost.keys(),
-        worlds=(*status.worlds[-MOST_WORLDS + 1 :], line),
+        partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
+        worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
     )
-    return _outside(status)
+    return _update_joining_workers(status)
 
 
-def _take_in(workers: dict[str, Worker], world: WorldChanged, now: float) -> None:
-    """Give the members of a new world their states; if nobody among them has the run's, all begin with the same."""
+def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float) -> None:
+    """Mark each worker as active, spare or syncing after a membership change.
+
+    If no worker has the training state yet, all start together and none needs to sync.
+    """
     members = [_member(workers.get(m.worker), m, now) for m in world.members]
-    have = any(w.current for w in members)
+    any_current = any(w.current for w in members)
     for m, w in zip(world.members, members, strict=True):
-        current = w.current or (not have and world.status == "running")
+        current = w.current or (not any_current and world.status == "running")
         state = w.state
         if state not in ("leaving", "finished"):
-            state = m.role if current or not have else "learning"
-        note = "" if state in (m.role, "learning") else w.note
+            state = m.role if current or not any_current else "syncing"
+        note = "" if state in (m.role, "syncing") else w.note
         workers[m.worker] = dataclasses.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
 
 
@@ -379,12 +400,12 @@ def _member(worker: Worker | None, member: Member, now: float) -> Worker:
     return worker
 
 
-def _outside(status: Status) -> Status:
-    """Whoever waits outside a new world learns if that ring runs, else it only waits."""
-    inside = {m.worker for m in status.world.members} if status.world else set()
-    before, after = ("ready", "learning") if status.teaches else ("learning", "ready")
+def _update_joining_workers(status: Status) -> Status:
+    """Mark the workers that wait to join as `syncing` if the ring can provide the state, and as `ready` otherwise."""
+    members = {m.worker for m in status.world.members} if status.world else set()
+    before, after = ("ready", "syncing") if status.has_state_source else ("syncing", "ready")
     workers = {
-        name: dataclasses.replace(w, state=after) if name not in inside and w.state == before and not w.current else w
+        name: dataclasses.replace(w, state=after) if name not in members and w.state == before and not w.current else w
         for name, w in status.workers.items()
     }
     return dataclasses.replace(status, workers=workers)
@@ -393,7 +414,7 @@ def _outside(status: Status) -> Status:
 def _apply_restart_mode_event(
     status: Status, event: ModeSelected | NodeReady | WorldChanged, now: float, wall: float
 ) -> Status:
-    """Return the status after one event of the current run. The arguments are those of ``fold.see``."""
+    """Update the job status with an event that is specific to restart mode, such as a restart of all ranks."""
     if status.mode == "ring":
         return status
     match event:
@@ -428,20 +449,23 @@ def _apply_restart_membership_change(status: Status, world: WorldChanged, now: f
         ranks = {(member.worker, member.incarnation): "" for member in world.members}
         status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
     names = tuple(member.worker for member in world.members)
-    line = WorldLine(
+    line = MembershipRecord(
         world.generation, world.status, names, world.reason, world.added, world.removed, wall, planned=world.planned
     )
     return dataclasses.replace(
         status,
         world=world,
-        worlds=(*status.worlds[-MOST_WORLDS + 1 :], line),
+        worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
         changed=now,
         began=now if world.status == "running" else status.began,
     )
 
 
 def _with_state(status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False) -> Status:
-    """Set the state and note of the living processes in ``notes``. With ``revive``, lost ones count as living."""
+    """Set the displayed state of the running workers in `notes`, which maps each to an explanatory message.
+
+    With `revive`, workers that were considered lost are also updated.
+    """
     workers = {
         name: dataclasses.replace(worker, state=state, note=notes[name, worker.incarnation])
         if (name, worker.incarnation) in notes and (worker.state not in GONE or (revive and worker.exit is None))

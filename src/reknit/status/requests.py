@@ -1,11 +1,11 @@
-"""What people ask of a running job, checked against its status and made the event that says it to the log.
+"""Validates user requests against the status of a job, and creates the events that carry them out.
 
-For whoever lets them ask: `reknit drain`, `scale`, `alerts silence` and `top`, the monitor's page.
+The CLI (`reknit drain`, `scale`, `alerts silence` and `top`) and the dashboard share these functions.
 """
 
 from __future__ import annotations
 
-from reknit.events import AlertSilenced, CheckpointRequested, DrainAsked, JobScaled
+from reknit.events import AlertSilenced, CheckpointRequested, DrainRequested, JobScaled
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import did_you_mean
 
@@ -13,63 +13,84 @@ from .alerts import ALL, NAMES
 from .status import GONE, Status
 
 
-def drain(status: Status, target: str, reason: str = "", *, replace: bool = False) -> DrainAsked:
-    """Take a node or a worker out; a UsageError if there is none of that name, or it is the last worker.
+def drain(status: Status, target: str, reason: str = "", *, replace: bool = False) -> DrainRequested:
+    """Return the event that gracefully removes a node or a worker from the job.
 
-    `replace`: a worker leaves once another one has taken its place.
+    With `replace`, the worker leaves only after a replacement has joined.
+
+    Raises:
+        UsageError: If the target is unknown or is the last worker, or if `replace` is used with a node.
     """
     job, nodes = status.job, [node.node for node in status.nodes.values() if node.up]
     present = [w for w in status.workers.values() if w.state not in GONE] if status.ringless else status.members
     known = sorted({*nodes, *(worker.worker for worker in present)})
     if target not in known:
-        hint = did_you_mean(target, known, "there are")
+        hint = did_you_mean(target, known, "available")
         raise UsageError(f"job {job!r} has no node or worker {target!r}", hint=hint)
     if replace and target in nodes:
-        mine = next((w.worker for w in status.members if w.node == target), "WORKER")
+        example = next((w.worker for w in status.members if w.node == target), "WORKER")
         raise UsageError(
-            f"{target} is a node: workers are replaced, one after the other", hint=f"reknit drain {mine} --replace"
+            f"cannot replace {target}: it is a node, and --replace applies to one worker at a time",
+            hint=f"replace each worker separately, for example with `reknit drain {example} --replace`",
         )
     others = any(w.worker != target and w.state != "leaving" for w in status.members)
     if target not in nodes and not replace and not others and not status.ringless:
         raise UsageError(
-            f"{target} is the last worker of job {job}: nobody else has the state of its run",
-            hint=f"end the run, after a last checkpoint: reknit stop --job {job}; "
-            f"or have another one in its place: reknit drain {target} --replace --job {job}",
+            f"cannot drain {target}: it is the last worker of job {job}, and no other worker has the training state",
+            hint=f"stop the run after a final checkpoint with `reknit stop --job {job}`, or replace the worker with "
+            f"`reknit drain {target} --replace --job {job}`",
         )
-    return DrainAsked(target=target, reason=reason, replace=replace)
+    return DrainRequested(target=target, reason=reason, replace=replace)
 
 
 def scale(status: Status, workers: int) -> JobScaled:
-    """Have so many active workers in all; a UsageError if that are none, or more than a step has slots."""
+    """Return the event that sets the number of active workers.
+
+    Raises:
+        UsageError: If `workers` is less than 1 or greater than the number of micro-batches per step.
+    """
     if workers < 1:
-        raise UsageError(f"{workers} workers cannot train", hint="to end the run: reknit stop")
+        raise UsageError(f"cannot scale to {workers} workers", hint="to stop the run, use `reknit stop`")
     if status.slots and workers > status.slots:
         raise UsageError(
-            f"{workers} workers are more than job {status.job!r} has slots: "
-            f"a step has {status.slots}, one a worker at least",
-            hint=f"scale to {status.slots} at most; for more begin a run with more slots, and --spares for workers "
-            "that stand ready",
+            f"cannot scale job {status.job!r} to {workers} workers: a step has {status.slots} slots "
+            "(micro-batches), and each worker needs at least one",
+            hint=f"scale to at most {status.slots}; for more workers, start a run with more slots, or add standby "
+            "workers with --spares",
         )
     return JobScaled(workers=workers)
 
 
 def checkpoint(status: Status, reason: str) -> CheckpointRequested:
-    """Save now; a UsageError if the run has no place for checkpoints, or one is being written."""
+    """Return the event that requests an immediate checkpoint.
+
+    Raises:
+        UsageError: If the run has no checkpoint directory, or a checkpoint is already being written.
+    """
     if status.spec is None or not status.spec.checkpoint_dir:
-        raise UsageError(f"job {status.job!r} has no folder for checkpoints", hint="give the run a --checkpoint-dir")
+        raise UsageError(f"job {status.job!r} has no checkpoint directory", hint="start the run with --checkpoint-dir")
     if status.saving.in_flight:
-        raise UsageError(f"checkpoint {status.saving.in_flight} is being written", hint="wait until it is there")
-    # as ids are: the run, and what tells it from the run's other ones, which are numbered
+        raise UsageError(
+            f"checkpoint {status.saving.in_flight} is being written",
+            hint="wait for that checkpoint to complete, and then try again",
+        )
+    # A checkpoint ID starts with the run ID. The suffix distinguishes it from the run's numbered checkpoints.
     return CheckpointRequested(checkpoint=f"{status.run}-asked{status.committed}", reason=reason)
 
 
 def silence(alert: str, subject: str = "", *, seconds: float, now: float, reason: str = "") -> AlertSilenced:
-    """Have nobody notified of an alert for so many seconds; 0: from now on people are again.
+    """Return the event that suppresses the notifications of an alert.
 
     Args:
-        alert: its name, or `all`; a UsageError if there is none of that name.
-        now: seconds since the epoch by the broker's clock: our monotonic time and `Bus.ahead`.
+        alert: The name of the alert, or `all`.
+        subject: The worker, node or job to which the silence applies. An empty string matches all subjects.
+        seconds: The duration of the silence. 0 ends an existing silence.
+        now: The current Unix time on the broker's clock.
+        reason: An explanation, which is stored with the silence.
+
+    Raises:
+        UsageError: If the alert name is unknown.
     """
     if alert not in (ALL, *NAMES):
-        raise UsageError(f"there is no alert {alert!r}", hint=did_you_mean(alert, (ALL, *NAMES), "alerts"))
+        raise UsageError(f"unknown alert {alert!r}", hint=did_you_mean(alert, (ALL, *NAMES), "alerts"))
     return AlertSilenced(alert=alert, subject=subject, until=now + seconds, seconds=seconds, reason=reason)

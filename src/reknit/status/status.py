@@ -1,11 +1,11 @@
-"""What goes on in a job, as data: the monitor's view, and what `reknit status` shows.
+"""Immutable data classes for the status of a job, which the monitor and `reknit status` share.
 
     status = Status(job)
     for r in await bus.backlog(job=job):
-        status = see(status, r.event, now=0.0, wall=r.time)     # status.reducer
-    report(status)                                              # status.json_report: plain values for JSON
+        status = apply_event(status, r.event, now=0.0, wall=r.time)  # From status.reducer.
+    report(status)  # From status.json_report.
 
-Pure: times are the reader's own monotonic receive times, in seconds; `wall` is for people only.
+Unless stated otherwise, times are seconds on the receiver's monotonic clock. Wall-clock times are only for display.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from reknit.events import (
     ListedHost,
     Mode,
     NodeHeartbeat,
-    NodeHeld,
+    NodeQuarantined,
     ShardsPlanned,
     Terms,
     WorkerExited,
@@ -33,60 +33,60 @@ from reknit.events import (
 from reknit.leases.state import Leases
 from reknit.run import lifecycle
 from reknit.runtime.formatting import some
-from reknit.sampling.sample_order import known_course
+from reknit.sampling.sample_order import known_schedule
 
-GONE = frozenset({"finished", "lost", "dead"})  # states of workers that take no part any more
-SILENT = 3.0  # seconds without a heartbeat, of which four come a second, after which a node is not called up any more
-MOST_WORLDS = 200
-MOST_LOSSES = 400  # points of the loss curve; when there are more, every second of them is dropped
+GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
+SILENT = 3.0  # A node is unresponsive after this many seconds without a heartbeat. Nodes send four per second.
+MAX_MEMBERSHIP_RECORDS = 200
+MAX_LOSS_POINTS = 400  # When the loss curve exceeds this many points, every other point is dropped.
 
 Key = tuple[str, str]  # (alert, subject)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Worker:
-    """One worker, in its newest incarnation; a new incarnation begins with a fresh record."""
+    """The status of a worker process. It is reset when the worker restarts."""
 
     worker: str
     incarnation: int
     node: str = ""
     pid: int = 0
-    # `starting`, `ready` (registered; it has caught up, or there is nothing to learn), `learning` (beside the ring or
-    # in it), `active`, `spare`, `leaving`, `finished`, `lost` (taken out of the world), `dead` (exited) or `refused`.
+    # One of `starting`, `ready` (registered, with nothing left to sync), `syncing` (receiving the training state),
+    # `active`, `spare`, `leaving`, `finished`, `lost` (evicted), `dead` (exited) or `refused`.
     state: str = "starting"
-    note: str = ""  # why, in words
-    stuck: str = ""  # kernel process state in words while the process does not run
-    current: bool = False  # it has the run's state
-    pulse: WorkerHeartbeat | None = None
-    heard: float | None = None  # monotonic seconds of the newest heartbeat, None: never
-    since: float = 0.0  # monotonic seconds since when this incarnation is known
+    note: str = ""  # A readable explanation of the state.
+    stuck: str = ""  # The kernel's process state while the process is stopped or blocked, otherwise empty.
+    current: bool = False  # Whether the worker has the current training state.
+    heartbeat: WorkerHeartbeat | None = None
+    last_heartbeat: float | None = None  # Monotonic time of the latest heartbeat, or None if none was received.
+    since: float = 0.0  # Monotonic time at which this incarnation was first observed.
     exit: WorkerExited | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Node:
-    """One node's agent."""
+    """The status of a node, as reported by its agent."""
 
     node: str
     host: str = ""
     up: bool = True
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    pulse: NodeHeartbeat | None = None
-    heard: float | None = None
-    left: str = ""  # why it left, empty while it is there
-    left_at: float = 0.0  # wall time at which that was said, 0 while it is there
-    room: int = 0  # workers that its processors or accelerators are enough for
-    arrival: int = 0  # sequence of its newest `node.joined`, 0 where the reader tells none
-    seen: float = 0.0  # wall time of the newest event by or about it, for people
-    comings: int = 0  # how often its agent came in this run, the first time included
-    restarts: int = 0  # unexpected exits of its workers in this run
-    held: Mapping[str, NodeHeld] = dataclasses.field(default_factory=dict)
-    """Cause -> what membership said last about keeping it out."""
+    heartbeat: NodeHeartbeat | None = None
+    last_heartbeat: float | None = None
+    left: str = ""  # Why the node left. Empty while it is up.
+    left_at: float = 0.0  # Unix time at which the node left, or 0 while it is up.
+    capacity: int = 0  # Number of workers that the node's CPUs or accelerators can run.
+    arrival: int = 0  # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
+    seen: float = 0.0  # Unix time of the node's latest event.
+    join_count: int = 0  # Number of times that the node has joined this run.
+    restarts: int = 0  # Number of unexpected worker exits on the node in this run.
+    held: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
+    """The node's latest quarantine event for each cause: frequent rejoining or repeated worker failures."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class WorldLine:
-    """One line of the world history."""
+class MembershipRecord:
+    """One entry in the membership history of a run."""
 
     generation: int
     status: str
@@ -95,29 +95,29 @@ class WorldLine:
     added: tuple[str, ...]
     removed: tuple[str, ...]
     wall: float
-    recovered: float | None = None  # seconds from the first notice of the break to the next committed step
-    planned: bool = False  # nobody was lost: the step in flight ended in the world before
+    recovered: float | None = None  # Seconds from detecting the change to the next committed step.
+    planned: bool = False  # Whether the change happened gracefully, at a step boundary.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Saving:
-    """What is known of the run's checkpoints."""
+    """The latest committed checkpoint of a run, and any checkpoint that is in progress or has failed since."""
 
     step: int = -1
     checkpoint: str = ""
     path: str = ""
-    at: float | None = None  # monotonic seconds of the newest commit
+    at: float | None = None  # Monotonic time at which the latest checkpoint was committed.
     in_flight: str = ""
-    failed: str = ""  # reason of the newest failure, empty after a later commit
-    failed_id: str = ""  # id of the newest one that failed
-    failures: int = 0  # checkpoints that failed since the newest commit
-    begun: bool = False  # A file of the one in flight is written
-    restored: int = -1  # steps in the checkpoint that the run went on from, until one of its own is committed
+    failed: str = ""  # Reason for the latest failure. It is cleared by the next commit.
+    failed_id: str = ""  # ID of the latest failed checkpoint.
+    failures: int = 0  # Number of failed checkpoints since the latest commit.
+    begun: bool = False  # Whether a file of the checkpoint in progress has been written.
+    restored: int = -1  # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Status:
-    """One job."""
+    """The status of one job: its current run, workers, nodes, progress, checkpoints and alerts."""
 
     job: str
     run: str = ""
@@ -126,83 +126,87 @@ class Status:
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
     terms: Terms | None = None
     world: WorldChanged | None = None
-    changed: float = 0.0  # monotonic seconds of the newest world
-    began: float = 0.0  # monotonic seconds when the world began to run last (first world, or after a pause)
-    worlds: tuple[WorldLine, ...] = ()
+    changed: float = 0.0  # Monotonic time of the latest membership change.
+    began: float = 0.0  # Monotonic time at which training last started or resumed after a pause.
+    worlds: tuple[MembershipRecord, ...] = ()
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    hosts: tuple[ListedHost, ...] = ()  # that shall take part, where a script or a file lists them
+    hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
     wanted: int = 0
     plan: ShardsPlanned | None = None
-    leases: Leases = dataclasses.field(default_factory=Leases)  # shards that any worker takes
-    committed: int = 0  # committed steps on the run's line: the next step to run
-    committed_in: int = 0  # generation of the newest committed step
-    ahead: tuple[int, int] = (0, 0)  # newest (generation, committed steps) of any heartbeat
-    moved: float | None = None  # monotonic seconds when a step was seen to be committed last, None: never
+    leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
+    committed: int = 0  # Number of committed steps, which is also the index of the next step.
+    committed_in: int = 0  # Generation in which the latest step was committed.
+    ahead: tuple[int, int] = (0, 0)  # The highest (generation, committed steps) in any heartbeat.
+    moved: float | None = None  # Monotonic time at which a committed step was last observed, or None.
     loss: float | None = None
     losses: tuple[tuple[int, float], ...] = ()
-    # worker -> in what its arithmetic differs, for those that were let in all the same.
+    # How the numerics differ, for each worker that was admitted despite a difference.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    not_finite: int = -1  # first step of which the loss was not finite, -1: none since the loss is finite again
-    finite_at: int = 0  # committed steps at the newest finite loss that a heartbeat told
+    not_finite: int = -1  # First step with a non-finite loss, or -1 while the loss is finite.
+    finite_at: int = 0  # Number of committed steps in the latest heartbeat with a finite loss.
     computed_again: int = 0
     saving: Saving = dataclasses.field(default_factory=Saving)
-    # worker -> why it was taken out, for those that were not to go and are not back.
+    # The reason for the removal of each worker that was lost and has not been replaced.
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # those of them that live, and were put out because no ring with them can be linked.
-    apart: frozenset[str] = frozenset()
+    # The lost workers that are still running, but were evicted because of a network partition.
+    partitioned: frozenset[str] = frozenset()
     stopping: str = ""
     finished: JobFinished | None = None
-    # raised ones; `numbers`: how often each was raised so far.
+    # The active alerts. `numbers` counts how often each alert has been raised.
     alerts: Mapping[Key, Alert] = dataclasses.field(default_factory=dict)
     numbers: Mapping[Key, int] = dataclasses.field(default_factory=dict)
-    raised_at: Mapping[Key, float] = dataclasses.field(default_factory=dict)  # wall time, for people
-    # (alert or `all`, subject or "") -> what was said last; also those that are over.
+    # Unix time at which each active alert was raised.
+    raised_at: Mapping[Key, float] = dataclasses.field(default_factory=dict)
+    # The latest silence for each (alert or `all`, subject or "") pair, including expired silences.
     silences: Mapping[Key, AlertSilenced] = dataclasses.field(default_factory=dict)
 
     @property
     def members(self) -> tuple[Worker, ...]:
-        """Members of the present world, in ring order."""
+        """The workers that currently take part in the job, in ring order."""
         names = self.world.members if self.world else ()
         return tuple(self.workers[m.worker] for m in names if m.worker in self.workers)
 
     @property
-    def teaches(self) -> bool:
-        """True if a ring runs in which somebody has the state: newcomers learn beside it."""
+    def has_state_source(self) -> bool:
+        """Whether training is running and some worker can send the training state to joining workers."""
         running = self.world is not None and self.world.status == "running" and self.finished is None
         return running and self.mode == "ring" and any(w.current and w.state not in GONE for w in self.members)
 
     @property
     def slots(self) -> int:
-        """Slots of a step, 0 if not known yet."""
+        """The number of slots (micro-batches) per step, or 0 if it is not known yet."""
         return self.terms.slots if self.terms else self.spec.slots if self.spec else 0
 
     @property
     def steps(self) -> int:
-        """Steps of the whole run, 0 if not known yet, or known to the script alone."""
-        course = known_course(self.terms)
-        return course.steps if course and not course.open_ended else 0
+        """The total number of steps in the run, or 0 if it is unknown or the script decides when to stop."""
+        schedule = known_schedule(self.terms)
+        return schedule.steps if schedule and not schedule.open_ended else 0
 
     @property
-    def steps_an_epoch(self) -> int:
-        """Steps of one epoch, 0 if not known yet."""
-        course = known_course(self.terms)
-        return course.steps_an_epoch if course and not course.endless else 0
+    def steps_per_epoch(self) -> int:
+        """The number of steps per epoch, or 0 if it is unknown."""
+        schedule = known_schedule(self.terms)
+        return schedule.steps_per_epoch if schedule and not schedule.endless else 0
 
     @property
     def interrupted(self) -> bool:
-        """True if all nodes have left or were lost before the run was over: it goes on when one comes again."""
-        there = [node.up for node in self.nodes.values()]
-        return lifecycle.is_interrupted(self.run, there, over=self.finished is not None)
+        """Whether all nodes left or were lost before the run finished. The run resumes when a node rejoins."""
+        nodes_up = [node.up for node in self.nodes.values()]
+        return lifecycle.is_interrupted(self.run, nodes_up, over=self.finished is not None)
 
     @property
     def ringless(self) -> bool:
-        """True if workers take leased shards, and none has ever asked for a ring: what is said of a world is idle."""
-        return self.terms is None and bool(self.leases.here)
+        """Whether the job only processes leased work items and has never started distributed training."""
+        return self.terms is None and bool(self.leases.current_leases)
 
     @property
     def state(self) -> str:
-        """One word: `starting`, `running`, `degraded`, `paused`, `interrupted`, `stopping`, or the outcome."""
+        """The job's state, or the run's outcome once it has finished.
+
+        The states are `starting`, `running`, `degraded`, `paused`, `interrupted`, `stopping` and `finishing`.
+        """
         if self.finished is not None:
             return self.finished.outcome
         if self.interrupted:
@@ -213,28 +217,28 @@ class Status:
             return "paused" if self.world.status == "paused" else "finishing"
         if self.stopping:
             return "stopping"
-        return "degraded" if self.trouble else "running"
+        return "degraded" if self.degraded_reason else "running"
 
     @property
-    def trouble(self) -> str:
-        """Why the job is `degraded` while it runs, in words: who is missing, and what is raised; empty: it is not."""
+    def degraded_reason(self) -> str:
+        """The missing workers and active alerts that make a running job `degraded`, or an empty string."""
         missing = sorted(self.lost)
-        said = [f"{some(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
-        said += [
+        problems = [f"{some(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
+        problems += [
             alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
-            for alert in by_weight(self.alerts)
-            # one that says that it is paused is about to be cleared
+            for alert in by_severity(self.alerts)
+            # The job is running again, so an `insufficient-workers` alert is about to be cleared.
             if alert.severity != "info" and alert.subject not in self.lost and alert.alert != "insufficient-workers"
         ]
-        return ", ".join(said)
+        return ", ".join(problems)
 
 
-def by_weight(alerts: Mapping[Key, Alert]) -> list[Alert]:
-    """Return the alerts, the gravest first."""
+def by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
+    """Return the alerts sorted by severity, with the most severe first."""
     weight = {"critical": 0, "warning": 1, "info": 2}
     return sorted(alerts.values(), key=lambda a: (weight[a.severity], a.alert, a.subject))
 
 
 def finite(value: float | None) -> float | None:
-    """Return the value if JSON can hold it, else None."""
+    """Return `value` if it is finite, and None otherwise, because JSON cannot represent NaN or infinity."""
     return value if value is not None and math.isfinite(value) else None

@@ -1,4 +1,4 @@
-"""How many workers a world has, in words: those that compute and those that stand by, never added up. Pure."""
+"""Pure functions that count and describe a job's active and spare workers, which are always reported separately."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from collections.abc import Sequence
 from reknit.events import Member
 from reknit.runtime.formatting import counted
 
-TO_GET_ONE = "`reknit scale N` starts workers where an agent is up; else start a node with its `reknit run` command"
-"""What to do where a job waits for a worker."""
+ADD_WORKERS_HINT = "start workers on running nodes with `reknit scale N`, or start another node with `reknit run`"
+"""The suggestion that is shown when a job is waiting for workers."""
 
 
 def spares_of(members: Sequence[Member], slots: int) -> int:
-    """How many stand by: those that are spares, and those for whom a step has no slot."""
+    """Return the number of standby workers: designated spares, or workers in excess of the micro-batches per step."""
     spares = sum(member.role == "spare" for member in members)
     return max(spares, len(members) - slots) if slots else spares
 
 
 def headcount(members: Sequence[Member], slots: int) -> str:
-    """Say it: `1 worker`, `2 workers and 1 spare`."""
+    """Describe the size of a worker group, such as `1 worker` or `2 workers and 1 spare`."""
     spares = spares_of(members, slots)
     return in_words(len(members) - spares, spares)
 
 
 def in_words(active: int, spares: int = 0) -> str:
-    """The same of plain numbers."""
+    """Format the numbers of active and spare workers, such as `2 workers and 1 spare`."""
     return counted(active, "worker") + (f" and {counted(spares, 'spare')}" if spares else "")

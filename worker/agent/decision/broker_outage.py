@@ -10,7 +10,7 @@ from reknit.events import (
     HostsListed,
     JobFinished,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     Member,
     ModeSelected,
@@ -26,26 +26,26 @@ from reknit.events import (
 
 
 REPORT_AFTER = 1.0
-"""Seconds without a connection until it is said: a broker that is started again is back sooner."""
+"""Seconds without a broker connection before the outage is reported. A broker restart takes less time."""
 
 
 class OutageReporter:
-    """Told four times a second whether the connection stands; answers what is to be said, empty for nothing."""
+    """Produces console messages when the connection to the broker is lost and when it is restored."""
 
     def __init__(self) -> None:
         self._lost: float | None = None
-        self._said = False
+        self._reported = False
 
-    def look(self, connected: bool, now: float) -> str:
-        """Take in how the connection is."""
+    def poll(self, connected: bool, now: float) -> str:
+        """Record whether the broker is connected, and return a console message about an outage, or an empty string."""
         if connected:
-            told = f"the broker is back after {now - (self._lost or now):.0f} s" if self._said else ""
-            self._lost, self._said = None, False
-            return told
+            message = f"the broker is back after {now - (self._lost or now):.0f} s" if self._reported else ""
+            self._lost, self._reported = None, False
+            return message
         self._lost = now if self._lost is None else self._lost
-        if self._said or now - self._lost < REPORT_AFTER:
+        if self._reported or now - self._lost < REPORT_AFTER:
             return ""
-        self._said = True
+        self._reported = True
         return (
             "no connection to the broker: training and checkpoints continue, even if a worker dies; "
             "if a node is lost, this node waits until the broker is back"
@@ -53,32 +53,32 @@ class OutageReporter:
 
 
 # ------------------------------------------------------------------------------------------------------ The event cache
-# `remember` folds each event that is heard; `missing_events` compares what is remembered with what stands on another
-# log and says what must be put there: the submission, the newest world, and who its members are. What is not remembered
-# (the ledger, alerts, checkpoints) is lost; who proves anything from the log says so.
+# `remember` applies each received event to the cache. `missing_events` compares the cache with the broker's event log
+# and returns the events to republish: the submission, the latest membership and its members' registrations. Events that
+# are not cached (sample ledger, alerts, checkpoints) are lost, and tools that verify a run from the log report the gap.
 
 
-_HOLDS = JobScaled | HostsListed | JobStopAsked | ModeSelected
-"""Wishes that hold until there is another one."""
+_STANDING_REQUEST = JobScaled | HostsListed | JobStopRequested | ModeSelected
+"""Job-level requests, such as scaling or stopping, that stay in effect until one of the same kind replaces them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EventCache:
-    """One run, as the log told it."""
+    """The events of one run that an agent needs to restore a lost event log."""
 
-    run: str  # its id
-    spec: JobSubmitted | None = None  # how it was submitted; None: not heard yet
-    over: bool = False  # it is finished
-    world: WorldChanged | None = None  # the newest one
-    wishes: Mapping[str, _HOLDS] = dataclasses.field(default_factory=dict)  # kind -> the newest event of it
-    # worker -> its newest registration.
+    run: str  # ID of the run.
+    spec: JobSubmitted | None = None  # The job's submission; None until it has been received.
+    over: bool = False  # Whether the run has finished.
+    world: WorldChanged | None = None  # The latest membership.
+    requests: Mapping[str, _STANDING_REQUEST] = dataclasses.field(default_factory=dict)  # Latest request of each kind.
+    # The latest registration of each worker.
     registered: Mapping[str, WorkerRegistered] = dataclasses.field(default_factory=dict)
-    # worker -> how its newest life ended, if it did.
+    # The latest exit of each worker that has exited.
     ended: Mapping[str, WorkerExited | WorkerDying] = dataclasses.field(default_factory=dict)
 
 
-def remember(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911 - a table
-    """Take in the next event of the log."""
+def remember(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911 - One return per event type.
+    """Return the event cache updated with the next event from the event log."""
     match event:
         case JobSubmitted(run=known.run) if known.spec is None:
             return EventCache(known.run, spec=event)
@@ -93,46 +93,46 @@ def remember(known: EventCache, event: Event) -> EventCache:  # noqa: PLR0911 - 
             return dataclasses.replace(known, registered={**known.registered, worker: event})
         case WorkerExited() | WorkerDying():
             return dataclasses.replace(known, ended={**known.ended, event.worker: event})
-        case JobScaled() | HostsListed() | JobStopAsked() | ModeSelected() if known.spec is not None:
-            return dataclasses.replace(known, wishes={**known.wishes, kind_of(event): event})
+        case JobScaled() | HostsListed() | JobStopRequested() | ModeSelected() if known.spec is not None:
+            return dataclasses.replace(known, requests={**known.requests, kind_of(event): event})
     return known
 
 
-def missing_events(known: EventCache, there: Iterable[Event]) -> tuple[Event, ...]:
-    """Return what another log must be told so that the run goes on from it, in this order; nothing if it has the run.
+def missing_events(known: EventCache, stored: Iterable[Event]) -> tuple[Event, ...]:
+    """Return the cached events that the broker has lost, in the order in which to republish them.
 
-    Members are registered and said to have the state: should one have been learning, the ring's next roll call finds
-    out. Those that ended meanwhile are registered too, and their end is told again, for who reads a registration after
-    an exit does not connect the two.
+    All member workers are registered again and reported as up to date. If a worker was still syncing state, the next
+    recovery handshake detects that. Members that have exited are also registered, and their exit event is repeated
+    afterward, because consumers do not match an exit with a later registration.
     """
     if known.spec is None or known.world is None or known.over:
         return ()
     runs: dict[str, bool] = {}
-    newest = 0
-    for event in there:
+    latest = 0
+    for event in stored:
         match event:
             case JobSubmitted(run=run):
                 runs.setdefault(run, True)
             case JobFinished(run=run):
                 runs[run] = False
             case WorldChanged(run=known.run, generation=generation):
-                newest = max(newest, generation)
-    if runs.get(known.run) and newest >= known.world.generation:
+                latest = max(latest, generation)
+    if runs.get(known.run) and latest >= known.world.generation:
         return ()
     others = [run for run, alive in runs.items() if alive and run != known.run]
-    why = f"run {known.run} of this job lives; the log that said so was lost"
-    told: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why) for run in others]
+    why = f"run {known.run} of this job is still active; its event log was lost"
+    missing: list[Event] = [JobFinished(run=run, outcome="stopped", reason=why) for run in others]
     if known.run not in runs:
-        told += [known.spec, *known.wishes.values()]
-    told.append(known.world)
+        missing += [known.spec, *known.requests.values()]
+    missing.append(known.world)
     for member in known.world.members:
         registered, end = known.registered.get(member.worker), known.ended.get(member.worker)
         if registered is None or registered.incarnation != member.incarnation:
-            continue  # nobody can be told of it; it is silent, or says itself that it is there
-        told += [registered, _current(member, known.world)]
+            continue  # The member must register itself again, or it is detected as unresponsive.
+        missing += [registered, _current(member, known.world)]
         if end is not None and end.incarnation == member.incarnation:
-            told.append(end)
-    return tuple(told)
+            missing.append(end)
+    return tuple(missing)
 
 
 def _current(member: Member, world: WorldChanged) -> WorkerCaughtUp:

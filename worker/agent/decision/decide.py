@@ -1,4 +1,4 @@
-"""The agent's one reducer: `decide(state, input) -> Decision(state, actions)`, no clock, no I/O."""
+"""The agent's reducer, `decide(state, input) -> Decision(state, actions)`. It reads no clock and performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import replace
 
 from reknit.events import (
     AgentJoined,
-    DrainAsked,
+    DrainRequested,
     Event,
     JobFinished,
     JobScaled,
-    JobStopAsked,
+    JobStopRequested,
     JobSubmitted,
     ModeSelected,
-    NodeHeld,
+    NodeQuarantined,
     TargetsSet,
     WorkerFailed,
     WorkerFinished,
@@ -32,36 +32,36 @@ from . import exits, membership, ranks, shutdown
 from .frozen_process import follow
 from .state import (
     Action,
-    Began,
     Decision,
     Dying,
+    EventReceived,
     Exited,
     Fork,
     Forked,
     ForkFailed,
-    Heard,
     Input,
-    Place,
     Post,
     Preloaded,
-    Say,
+    Report,
     Selected,
-    Signalled,
+    Signaled,
+    StartupCompleted,
     State,
     Ticked,
+    WorkerRecord,
 )
 
-_AS_ASKED = "as asked"
-"""Why a node leaves that got a signal."""
-_ONE_WISH = 2.0
-"""Seconds in which a second signal says nothing new: Slurm signals every process, and our launcher hands on its own."""
+_SIGNAL_REASON = "requested by a signal"
+"""The reason that is recorded when a node leaves because its agent received a signal."""
+_DUPLICATE_SIGNAL_SECONDS = 2.0
+"""Seconds during which a second stop signal is treated as a duplicate: Slurm and the launcher may both send one."""
 
 
-def decide(state: State, told: Input) -> Decision:
-    """Take one input into account."""
+def decide(state: State, trigger: Input) -> Decision:
+    """Apply one input to the agent's state, and return the new state and the actions to perform."""
     if state.mode == "ended":
         return Decision(state)
-    decision = _dispatch(state, told)
+    decision = _dispatch(state, trigger)
     for rule in (
         ranks.reconcile,
         membership.advance_replacements,
@@ -70,69 +70,69 @@ def decide(state: State, told: Input) -> Decision:
         shutdown.over,
     ):
         if decision.state.mode != "ended":
-            decision = rule(decision.state, told.now).onto(decision.do)
+            decision = rule(decision.state, trigger.now).onto(decision.do)
     return decision
 
 
-def _dispatch(state: State, told: Input) -> Decision:
-    match told:
+def _dispatch(state: State, trigger: Input) -> Decision:
+    match trigger:
         case Dying():
-            decision = exits.on_dying(state, told)
-        case Exited() if ranks.manages(state, told.worker):
-            decision = ranks.on_exit(state, told)
+            decision = exits.on_dying(state, trigger)
+        case Exited() if ranks.manages(state, trigger.worker):
+            decision = ranks.on_exit(state, trigger)
         case Selected():
-            decision = ranks.on_selected(state, told, told.now)
+            decision = ranks.on_selected(state, trigger, trigger.now)
         case Preloaded():
-            decision = ranks.on_preloaded(state, told.now)
+            decision = ranks.on_preloaded(state, trigger.now)
         case Exited():
-            decision = exits.on_exit(state, told)
-        case Heard():
-            decision = _heard(state, told)
+            decision = exits.on_exit(state, trigger)
+        case EventReceived():
+            decision = _on_event(state, trigger)
         case Ticked():
-            decision = _ticked(state, told)
+            decision = _ticked(state, trigger)
         case Forked():
-            decision = _forked(state, told)
+            decision = _forked(state, trigger)
         case ForkFailed():
-            decision = exits.on_fork_failed(state, told)
-        case Signalled():
-            decision = _signalled(state, told)
-        case Began():
+            decision = exits.on_fork_failed(state, trigger)
+        case Signaled():
+            decision = _signaled(state, trigger)
+        case StartupCompleted():
             decision = Decision(replace(state, mode="running") if state.mode == "starting" else state)
     return decision
 
 
-def _heard(state: State, told: Heard) -> Decision:  # noqa: PLR0911 - a table
-    match told.event:
+def _on_event(state: State, trigger: EventReceived) -> Decision:  # noqa: PLR0911 - One return per event type.
+    match trigger.event:
         case JobSubmitted(run=run):
-            return Decision(replace(state, begun=state.begun or run == state.run))
+            return Decision(replace(state, submitted=state.submitted or run == state.run))
         case JobFinished(run=state.run) as event if state.mode != "failing":
-            return shutdown.finish(state, event, told.now)
+            return shutdown.finish(state, event, trigger.now)
         case ModeSelected() as event:
-            return ranks.on_mode(state, event, told.now)
+            return ranks.on_mode(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
-            return ranks.on_world(state, event, told.now)
+            return ranks.on_world(state, event, trigger.now)
         case WorkerFailed() as event if event.rank >= 0:
-            return ranks.on_failure(state, event, told.now)
+            return ranks.on_failure(state, event, trigger.now)
         case WorldChanged() as event:
-            return membership.on_world(state, event, told.now)
+            return membership.on_world(state, event, trigger.now)
         case TargetsSet() as event:
-            return membership.on_targets(state, event, told.now)
-        case NodeHeld() as event:
-            return membership.on_quarantined(state, event, told.ahead, told.now)
-        case JobStopAsked(reason=reason, at_once=at_once) if state.begun or told.seq > state.joined:
-            return _stop(state, reason, at_once, told.now)
-        case event if told.seq > state.joined:
-            return _heard_since_joining(state, event, told.now)
+            return membership.on_targets(state, event, trigger.now)
+        case NodeQuarantined() as event:
+            return membership.on_quarantined(state, event, trigger.ahead, trigger.now)
+        case JobStopRequested(reason=reason, at_once=at_once) if state.submitted or trigger.seq > state.joined:
+            return _stop(state, reason, at_once, trigger.now)
+        case event if trigger.seq > state.joined:
+            return _on_event_since_joining(state, event, trigger.now)
     return Decision(state)
 
 
-def _heard_since_joining(state: State, event: Event, now: float) -> Decision:  # noqa: PLR0911 - a table
+def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:  # noqa: PLR0911 - One return per event type.
     match event:
-        case DrainAsked(target=target, reason=reason, replace=replaced):
+        case DrainRequested(target=target, reason=reason, replace=replaced):
             return _drain(state, target, reason, now, replaced=replaced)
         case JobScaled():
-            # what follows counts also if it is the number that was told before: who was drained since is replaced
-            return Decision(replace(state, target=membership.UNTOLD))
+            # Apply the next target even if it is unchanged, so that workers drained since then are replaced.
+            return Decision(replace(state, target=membership.UNKNOWN_TARGET))
         case WorkerRegistered():
             return membership.on_registered(state, event)
         case WorkerLeasing():
@@ -140,128 +140,132 @@ def _heard_since_joining(state: State, event: Event, now: float) -> Decision:  #
         case WorkerRefused():
             return membership.on_refused(state, event, now)
         case WorkerUnreachable(lost=True):
-            return membership.taken_for_gone(state, event, now)
+            return membership.on_declared_lost(state, event, now)
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
-            return _of_worker(state, event)
+            return _on_worker_event(state, event)
         case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (state.host, state.pid):
             why = f"another agent (pid {pid} on {host}) has taken the name {state.node}"
-            return shutdown.leave_at_once(replace(state, root=why), now, why, 1)
+            return shutdown.leave_immediately(replace(state, root=why), now, why, 1)
     return Decision(state)
 
 
-def _of_worker(state: State, event: WorkerFailed | WorkerFinished | WorkerLeaving) -> Decision:
-    place = state.place(event.worker)
-    if place is None or event.incarnation < place.incarnation:
+def _on_worker_event(state: State, event: WorkerFailed | WorkerFinished | WorkerLeaving) -> Decision:
+    record = state.record(event.worker)
+    if record is None or event.incarnation < record.incarnation:
         return Decision(state)
     match event:
         case WorkerFailed(error=error, step=step):
-            place = replace(place, error=error, step=max(place.step, step))
+            record = replace(record, error=error, step=max(record.step, step))
         case WorkerFinished(step=step):
-            place = replace(place, finished=True, step=max(place.step, step))
+            record = replace(record, finished=True, step=max(record.step, step))
         case WorkerLeaving():
-            place = replace(place, leaving=True)
-    return Decision(state.with_place(place))
+            record = replace(record, leaving=True)
+    return Decision(state.with_record(record))
 
 
 def _stop(state: State, reason: str, at_once: bool, now: float) -> Decision:
-    why = "the run is stopped" + (f": {reason}" if reason else "")
+    why = "the run was stopped" + (f": {reason}" if reason else "")
     if at_once:
-        return shutdown.leave_at_once(state, now, why, state.code)
+        return shutdown.leave_immediately(state, now, why, state.code)
     return Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, now, why)
 
 
 def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool) -> Decision:
     why = "drained" + (f": {reason}" if reason else "")
     if target == state.node and state.mode == "draining":
-        # a signal was faster than the reason for it
-        return Decision(replace(state, why=why) if state.why == _AS_ASKED else state)
+        # The signal arrived before the drain request that explains it.
+        return Decision(replace(state, why=why) if state.why == _SIGNAL_REASON else state)
     if target == state.node:
         return Decision(state) if state.mode == "failing" else shutdown.leave(state, now, why)
-    place = state.place(target)
-    if place is None:
+    record = state.record(target)
+    if record is None:
         return Decision(state)
     if replaced and state.training_mode != "ring":
-        return ranks.restart(state, now, f"{target} was to be replaced")
+        return ranks.restart(state, now, f"replacement of {target} was requested")
     if replaced:
-        return membership.start_replacement(state, place, now, reason or "as asked")
-    place = replace(place, wanted=False)
-    return shutdown.ask(state.with_place(place), place, now, state.grace, why).onto((Say(f"{target} leaves: {why}"),))
+        return membership.start_replacement(state, record, now, reason or "on request")
+    record = replace(record, wanted=False)
+    return shutdown.request_exit(state.with_record(record), record, now, state.grace, why).onto(
+        (Report(f"{target} is leaving: {why}"),)
+    )
 
 
-def _signalled(state: State, told: Signalled) -> Decision:
+def _signaled(state: State, trigger: Signaled) -> Decision:
     if state.signals == 0:
-        state = replace(state, signalled_at=told.now, stop_signal=told.number)
-    elif told.now < state.signalled_at + _ONE_WISH:
+        state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
+    elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
         return Decision(state)
     state = replace(state, signals=state.signals + 1)
-    name = signal.Signals(told.number).name
+    name = signal.Signals(trigger.number).name
     if state.signals > 1:
-        return shutdown.leave_at_once(state, told.now, f"{name} a second time", 128 + told.number)
-    return Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, told.now, _AS_ASKED)
+        return shutdown.leave_immediately(state, trigger.now, f"received {name} a second time", 128 + trigger.number)
+    return (
+        Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, trigger.now, _SIGNAL_REASON)
+    )
 
 
-def _forked(state: State, told: Forked) -> Decision:
-    place = state.place(told.worker)
-    if place is None:
+def _forked(state: State, trigger: Forked) -> Decision:
+    record = state.record(trigger.worker)
+    if record is None:
         return Decision(state)
-    asked = place.why
-    place = replace(
-        place,
+    stop_reason = record.why
+    record = replace(
+        record,
         phase="alive",
-        incarnation=told.incarnation,
-        pid=told.pid,
-        forked_at=told.now,
-        attempt=place.attempt + 1,
+        incarnation=trigger.incarnation,
+        pid=trigger.pid,
+        forked_at=trigger.now,
+        attempt=record.attempt + 1,
         error="",
         why="",
         result="",
-        address=told.address,
+        address=trigger.address,
         rank=-1,
     )
     started = WorkerStarted(
-        worker=place.worker,
-        incarnation=place.incarnation,
+        worker=record.worker,
+        incarnation=record.incarnation,
         node=state.node,
-        pid=place.pid,
-        attempt=place.attempt - 1,
+        pid=record.pid,
+        attempt=record.attempt - 1,
     )
-    first: tuple[Action, ...] = (Post(started, f"started/{place.worker}/{place.incarnation}"),)
-    state = state.with_place(place)
-    if state.hurry:
-        return shutdown.kill(state, place, told.now, state.why).onto(first)
-    if state.mode != "running" or not place.wanted:
-        return shutdown.ask(state, place, told.now, state.grace, asked or state.why).onto(first)
+    first: tuple[Action, ...] = (Post(started, f"started/{record.worker}/{record.incarnation}"),)
+    state = state.with_record(record)
+    if state.skip_grace:
+        return shutdown.kill(state, record, trigger.now, state.why).onto(first)
+    if state.mode != "running" or not record.wanted:
+        return shutdown.request_exit(state, record, trigger.now, state.grace, stop_reason or state.why).onto(first)
     return Decision(state, first)
 
 
-def _ticked(state: State, told: Ticked) -> Decision:
+def _ticked(state: State, trigger: Ticked) -> Decision:
     decision = Decision(state)
-    for place in state.places:
-        look = told.looks.get(place.worker)
-        if look is None or not place.living:
+    for record in state.records:
+        sample = trigger.samples.get(record.worker)
+        if sample is None or not record.living:
             continue
-        stillness, notice = follow(place.stillness, look, told.now)
-        decision = Decision(decision.state.with_place(replace(place, stillness=stillness)), decision.do)
+        stall, notice = follow(record.stall, sample, trigger.now)
+        decision = Decision(decision.state.with_record(replace(record, stall=stall)), decision.do)
         if notice is not None:
-            decision = decision.then(*_stuck(state.node, place, notice.state, notice.seconds, told.now))
-    for rule in (membership.not_back, shutdown.overdue):
-        decision = rule(decision.state, told.now).onto(decision.do)
+            decision = decision.then(*_stuck(state.node, record, notice.state, notice.seconds, trigger.now))
+    for rule in (membership.replace_evicted, shutdown.overdue):
+        decision = rule(decision.state, trigger.now).onto(decision.do)
     return decision
 
 
-def _stuck(node: str, place: Place, state: str, seconds: float, now: float) -> tuple[Action, ...]:
-    event = WorkerStuck(worker=place.worker, incarnation=place.incarnation, node=node, state=state, seconds=seconds)
-    ident = f"stuck/{place.worker}/{place.incarnation}/{state[0]}/{int(now * 1000)}"
-    return Post(event, ident), Say(f"{place.worker} (pid {place.pid}): {state}, {seconds:.1f} s")
+def _stuck(node: str, record: WorkerRecord, state: str, seconds: float, now: float) -> tuple[Action, ...]:
+    event = WorkerStuck(worker=record.worker, incarnation=record.incarnation, node=node, state=state, seconds=seconds)
+    ident = f"stuck/{record.worker}/{record.incarnation}/{state[0]}/{int(now * 1000)}"
+    return Post(event, ident), Report(f"{record.worker} (pid {record.pid}): {state}, {seconds:.1f} s")
 
 
 def _fork_due(state: State, now: float) -> Decision:
     if state.mode != "running" or membership.quarantine_blocks_forks(state):
         return Decision(state)
     decision = Decision(state)
-    for place in state.places:
-        if place.phase == "waiting" and place.due <= now:
-            forking = replace(place, phase="forking", again=False, why="", stillness=type(place.stillness)())
-            fork = Fork(place.worker, place.attempt, place.incarnation, behind=state.training)
-            decision = Decision(decision.state.with_place(forking), (*decision.do, fork))
+    for record in state.records:
+        if record.phase == "waiting" and record.due <= now:
+            forking = replace(record, phase="forking", again=False, why="", stall=type(record.stall)())
+            fork = Fork(record.worker, record.attempt, record.incarnation, low_priority=state.training)
+            decision = Decision(decision.state.with_record(forking), (*decision.do, fork))
     return decision

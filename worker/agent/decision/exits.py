@@ -12,198 +12,212 @@ from typing import Literal
 from reknit.events import WorkerDying, WorkerExited
 from reknit.status.exit_status import in_words, signal_name
 
-from .state import Action, Decision, Dying, Exited, ForkFailed, Place, Post, Say, State
+from .state import Action, Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
 
 # ------------------------------------------------------------------------------------------------------ Restart backoff
 
 
-HEALED_AFTER = 60.0
-"""Seconds alive after which earlier failures are forgotten."""
+BACKOFF_RESET_SECONDS = 60.0
+"""Seconds that a worker must run before its earlier failures no longer count toward the restart backoff."""
 LONGEST_PAUSE = 30.0
 UNREGISTERED_LIMIT = 5
-"""Failures in a row, none of which came as far as registering, after which the worker is given up."""
+"""Number of consecutive failures after which a worker that fails before registering is no longer restarted."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestartDecision:
-    """What follows an exit."""
+    """Whether and when to restart a worker that has exited."""
 
-    # `again` after `pause` seconds; `done`, it ended as it should; `given_up`, it would only fail again.
+    # `again`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart would fail again.
     verdict: Literal["again", "done", "given_up"]
-    pause: float  # seconds to wait
-    failures: int  # failures in a row, this one included; 0 when healed or done
-    reason: str  # in words
+    pause: float  # Seconds to wait before the restart.
+    failures: int  # Consecutive failures, including this one; 0 after a normal exit.
+    reason: str  # Explanation for the console.
 
 
 def pause_after(failures: int) -> float:
-    """Seconds to wait after this many failures in a row: 0, then 0.5, 1, 2, ... 30."""
+    """Return the restart backoff in seconds after this many consecutive failures: 0, 0.5, 1, 2, ... up to 30."""
     return 0.0 if failures <= 1 else float(min(LONGEST_PAUSE, 0.5 * 2.0 ** (min(failures, 32) - 2)))
 
 
 def after_exit(
     code: int, *, registered: bool, ever_registered: bool, failures: int, seconds_alive: float
 ) -> RestartDecision:
-    """Decide what follows the unexpected end of a worker process.
+    """Decide whether and when to restart a worker process that exited unexpectedly.
 
-    `code` is an exit status, or minus a signal's number; `registered` speaks of this process, `ever_registered` of any
-    of this worker id.
+    `code` is the exit status, or the negated signal number. `registered` refers to this process, and `ever_registered`
+    to any process with the same worker ID.
     """
     if code == 0:
-        return RestartDecision("done", 0.0, 0, "its script ended")
-    count = 1 if registered and seconds_alive >= HEALED_AFTER else failures + 1
+        return RestartDecision("done", 0.0, 0, "its script exited")
+    count = 1 if registered and seconds_alive >= BACKOFF_RESET_SECONDS else failures + 1
     if code > 0 and not ever_registered:
-        return RestartDecision("given_up", 0.0, count, "it failed before it ever joined, and would again")
+        return RestartDecision("given_up", 0.0, count, "not restarting it, because it failed before joining the job")
     if not registered and count >= UNREGISTERED_LIMIT:
-        return RestartDecision("given_up", 0.0, count, f"{count} failures in a row, the last before it joined")
+        return RestartDecision(
+            "given_up",
+            0.0,
+            count,
+            f"not restarting it after {count} consecutive failures, the last before joining the job",
+        )
     pause = pause_after(count)
-    if code == -signal.SIGKILL and registered:  # hardly its own doing: it is enough that starts lie so far apart
+    # SIGKILL is rarely the worker's fault, so its uptime counts toward the backoff.
+    if code == -signal.SIGKILL and registered:
         pause = round(max(0.0, pause - seconds_alive), 1)
-    return RestartDecision("again", pause, count, "started again" + (f" in {pause:g} s" if pause else ""))
+    return RestartDecision("again", pause, count, "restarting" + (f" in {pause:g} s" if pause else ""))
 
 
 # ---------------------------------------------------------------------------------------------------------------- Exits
 
 
-def on_dying(state: State, told: Dying) -> Decision:
-    """Publish that a worker of the ring ends; how, and what follows, is known when it is reaped."""
-    place = state.place(told.worker)
-    if place is None or place.phase not in {"alive", "ending", "killed"} or place.pid != told.pid:
+def on_dying(state: State, trigger: Dying) -> Decision:
+    """Publish that a worker process is terminating, before its exit status is available."""
+    record = state.record(trigger.worker)
+    if record is None or record.phase not in {"alive", "ending", "killed"} or record.pid != trigger.pid:
         return Decision(state)
-    if _is_done(place) or state.mode in {"finishing", "failing"}:
+    if _is_done(record) or state.mode in {"finishing", "failing"}:
         return Decision(state)
-    expected = _expected(state, place)
+    expected = _expected(state, record)
     others = {
         other.worker: other.pid
-        for other in state.places
-        if other.worker in told.others and other.living and _expected(state, other) == expected and not _is_done(other)
+        for other in state.records
+        if other.worker in trigger.others
+        and other.living
+        and _expected(state, other) == expected
+        and not _is_done(other)
     }
     dying = WorkerDying(
-        worker=place.worker,
-        incarnation=place.incarnation,
+        worker=record.worker,
+        incarnation=record.incarnation,
         node=state.node,
-        pid=told.pid,
+        pid=trigger.pid,
         expected=expected,
         others=others,
     )
-    return Decision(state, (Post(dying, f"dying/{place.worker}/{place.incarnation}"),))
+    return Decision(state, (Post(dying, f"dying/{record.worker}/{record.incarnation}"),))
 
 
-def _is_done(place: Place) -> bool:
-    """True if the ring goes on without it already, or is at its end."""
-    return bool(place.finished or place.error)
+def _is_done(record: WorkerRecord) -> bool:
+    """Return whether the worker has already reported that it finished or failed."""
+    return bool(record.finished or record.error)
 
 
-def on_exit(state: State, told: Exited) -> Decision:
-    """Publish the exit first, then decide what follows."""
-    place = state.place(told.worker)
-    if place is None or not place.living or place.pid != told.pid:
+def on_exit(state: State, trigger: Exited) -> Decision:
+    """Publish a worker's exit, and then decide whether to restart the worker."""
+    record = state.record(trigger.worker)
+    if record is None or not record.living or record.pid != trigger.pid:
         return Decision(state)
-    if told.code != 0:
-        place = replace(place, tail=told.stderr_tail, log=told.log)
-    expected = _expected(state, place) or (told.code == 0 and not place.registered)
+    if trigger.code != 0:
+        record = replace(record, tail=trigger.stderr_tail, log=trigger.log)
+    expected = _expected(state, record) or (trigger.code == 0 and not record.registered)
     exited = WorkerExited(
-        worker=place.worker,
-        incarnation=place.incarnation,
+        worker=record.worker,
+        incarnation=record.incarnation,
         node=state.node,
-        pid=told.pid,
-        code=told.code,
-        signal=signal_name(told.code),
-        out_of_memory=told.out_of_memory,
-        stderr_tail=told.stderr_tail,
-        seconds_alive=told.now - place.forked_at,
-        last_step=max(place.step, told.step),
+        pid=trigger.pid,
+        code=trigger.code,
+        signal=signal_name(trigger.code),
+        out_of_memory=trigger.out_of_memory,
+        stderr_tail=trigger.stderr_tail,
+        seconds_alive=trigger.now - record.forked_at,
+        last_step=max(record.step, trigger.step),
         expected=expected,
-        log=told.log,
+        log=trigger.log,
     )
-    first: tuple[Action, ...] = (Post(exited, f"exited/{place.worker}/{place.incarnation}"),)
-    return _next(state, place, told, expected).onto(first)
+    first: tuple[Action, ...] = (Post(exited, f"exited/{record.worker}/{record.incarnation}"),)
+    return _next(state, record, trigger, expected).onto(first)
 
 
-def on_fork_failed(state: State, told: ForkFailed) -> Decision:
-    """No process could be made: tried again as after a death by signal."""
-    place = state.place(told.worker)
-    if place is None or place.phase != "forking":
+def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
+    """Handle a failure to fork a worker by retrying with backoff, as if the worker had been killed by a signal."""
+    record = state.record(trigger.worker)
+    if record is None or record.phase != "forking":
         return Decision(state)
-    said = Say(f"{place.worker} could not be started: {told.error}")
-    if state.mode != "running" or not place.wanted:
-        return Decision(state.with_place(replace(place, phase="empty")), (said,))
+    message = Report(f"failed to start {record.worker}: {trigger.error}")
+    if state.mode != "running" or not record.wanted:
+        return Decision(state.with_record(replace(record, phase="empty")), (message,))
     after = after_exit(
-        -1, registered=False, ever_registered=place.ever_registered, failures=place.failures, seconds_alive=0.0
+        -1, registered=False, ever_registered=record.ever_registered, failures=record.failures, seconds_alive=0.0
     )
     if after.verdict == "given_up":
-        root = state.root or f"{place.worker} could not be started: {told.error}"
-        place = replace(place, phase="empty", result="failed", failures=after.failures)
+        root = state.root or f"failed to start {record.worker}: {trigger.error}"
+        record = replace(record, phase="empty", result="failed", failures=after.failures)
         return Decision(
-            replace(state.with_place(place), root=root), (said, Say(f"{place.worker} is given up: {after.reason}"))
+            replace(state.with_record(record), root=root),
+            (message, Report(f"giving up on {record.worker}: {after.reason}")),
         )
-    # never at once: whatever forbids a fork is still there
-    place = replace(place, phase="waiting", due=told.now + max(0.5, after.pause), failures=after.failures)
-    return Decision(state.with_place(place), (said,))
+    # Always wait, because whatever prevented the fork is probably still in effect.
+    record = replace(record, phase="waiting", due=trigger.now + max(0.5, after.pause), failures=after.failures)
+    return Decision(state.with_record(record), (message,))
 
 
-def _expected(state: State, place: Place) -> bool:
-    """True after a finish, drain or stop; a script that never joined may also just come to its end."""
-    asked = bool(place.why) and not place.again
+def _expected(state: State, record: WorkerRecord) -> bool:
+    """Return whether a worker's exit is expected, because it finished or was drained or stopped."""
+    requested = bool(record.why) and not record.again
     over = state.mode in {"draining", "finishing", "failing"}
-    return asked or over or place.finished or place.leaving
+    return requested or over or record.finished or record.leaving
 
 
-def _next(state: State, place: Place, told: Exited, expected: bool) -> Decision:
-    words = in_words(told.code, out_of_memory=told.out_of_memory, machine_short=told.machine_short)
-    if told.orphaned:
-        words = "ended with the forkserver, which was killed: the process that all workers of this node are forked from"
-    alive = f"(alive for {told.now - place.forked_at:.1f} s)"
-    bad = told.code != 0 and not place.why and not place.leaving
+def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -> Decision:
+    description = in_words(trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short)
+    if trigger.orphaned:
+        description = "died because the forkserver, the parent process of this node's workers, was killed"
+    alive = f"(alive for {trigger.now - record.forked_at:.1f} s)"
+    bad = trigger.code != 0 and not record.why and not record.leaving
     root = (
-        f"{place.worker} {words} {alive}"
-        + (f": {place.error}" if place.error else "")
-        + (f", see {told.log}" if told.log else "")
+        f"{record.worker} {description} {alive}"
+        + (f": {record.error}" if record.error else "")
+        + (f", see {trigger.log}" if trigger.log else "")
     )
-    if place.successor and state.mode == "running" and not expected:
-        gone = replace(_vacant(place), phase="empty", wanted=False, successor="", result="ok")
-        return Decision(state.with_place(gone), (Say(f"{place.worker} {words} {alive}; {place.successor} follows it"),))
-    if place.again and state.mode == "running" and place.wanted:
-        killed_by = f"{place.worker} was ended by its agent ({place.why})"
-        return _again(state, place, told, killed_by)
-    if state.mode != "running" or not place.wanted or place.refused or expected:
-        result: Literal["ok", "failed"] = "failed" if bad or place.refused else "ok"
-        empty = replace(place, phase="empty", result=result, registered=False, successor="")
-        if place.leaving:
+    if record.successor and state.mode == "running" and not expected:
+        gone = replace(_vacant(record), phase="empty", wanted=False, successor="", result="ok")
+        return Decision(
+            state.with_record(gone), (Report(f"{record.worker} {description} {alive}; {record.successor} replaces it"),)
+        )
+    if record.again and state.mode == "running" and record.wanted:
+        killed_by = f"{record.worker} was killed by its agent ({record.why})"
+        return _restart(state, record, trigger, killed_by)
+    if state.mode != "running" or not record.wanted or record.refused or expected:
+        result: Literal["ok", "failed"] = "failed" if bad or record.refused else "ok"
+        empty = replace(record, phase="empty", result=result, registered=False, successor="")
+        if record.leaving:
             empty = replace(empty, wanted=False)
-        decision = Decision(state.with_place(empty))
+        decision = Decision(state.with_record(empty))
         if bad and state.mode != "failing":
             decision = Decision(
                 replace(decision.state, root=decision.state.root or root, code=1),
-                (*decision.do, Say(f"{place.worker} {words} {alive} after its last step")),
+                (*decision.do, Report(f"{record.worker} {description} {alive} after its last step")),
             )
         return decision
-    return _again(state, place, told, f"{place.worker} {words} {alive}" + (f": {place.error}" if place.error else ""))
+    return _restart(
+        state, record, trigger, f"{record.worker} {description} {alive}" + (f": {record.error}" if record.error else "")
+    )
 
 
-def _again(state: State, place: Place, told: Exited, what: str) -> Decision:
-    # a worker that its agent killed was a failure even if it managed to exit with 0
-    code = -9 if place.again else told.code
+def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> Decision:
+    # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
+    code = -9 if record.again else trigger.code
     after = after_exit(
         code,
-        registered=place.registered or place.leasing,
-        ever_registered=place.ever_registered or place.leasing,
-        failures=place.failures,
-        seconds_alive=told.now - place.forked_at,
+        registered=record.registered or record.leasing,
+        ever_registered=record.ever_registered or record.leasing,
+        failures=record.failures,
+        seconds_alive=trigger.now - record.forked_at,
     )
-    said = Say(f"{what}; {after.reason}")
+    message = Report(f"{what}; {after.reason}")
     if after.verdict == "again":
-        place = replace(place, phase="waiting", due=told.now + after.pause, failures=after.failures)
-        return Decision(state.with_place(_vacant(place)), (said,))
+        record = replace(record, phase="waiting", due=trigger.now + after.pause, failures=after.failures)
+        return Decision(state.with_record(_vacant(record)), (message,))
     if after.verdict == "done":
-        return Decision(state.with_place(replace(_vacant(place), phase="empty", result="ok", failures=0)), (said,))
-    root = state.root or what + (f", see {told.log}" if told.log else "")
-    place = replace(_vacant(place), phase="empty", result="failed", failures=after.failures)
-    return Decision(replace(state.with_place(place), root=root), (said,))
+        return Decision(state.with_record(replace(_vacant(record), phase="empty", result="ok", failures=0)), (message,))
+    root = state.root or what + (f", see {trigger.log}" if trigger.log else "")
+    record = replace(_vacant(record), phase="empty", result="failed", failures=after.failures)
+    return Decision(replace(state.with_record(record), root=root), (message,))
 
 
-def _vacant(place: Place) -> Place:
+def _vacant(record: WorkerRecord) -> WorkerRecord:
     return replace(
-        place,
+        record,
         registered=False,
         leasing=False,
         member=False,

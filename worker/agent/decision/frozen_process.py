@@ -5,51 +5,54 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 STUCK_AFTER = 0.5
-"""Seconds in one of the states below until it is said."""
+"""Seconds that a process must stay stopped, traced or uninterruptible before it is reported as stuck."""
 MEANING = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """One look at a process."""
+class ProcessSample:
+    """One sample of a process's scheduling state."""
 
-    letter: str  # the kernel's state letter of the main thread
-    switches: int = 0  # context switches of the main thread so far; they grow when it ran in between
-
-
-@dataclass(frozen=True, slots=True)
-class Stillness:
-    """Since when a process stands still."""
-
-    look: Look | None = None  # the last look
-    since: float | None = None  # when this stillness was first seen, None if it runs
-    said: bool = False  # whether it was reported
+    letter: str  # The kernel's state letter for the main thread.
+    switches: int = 0  # Context switches of the main thread. An increase shows that the thread ran.
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
-    """What to publish: state in words and for how long."""
+class StallState:
+    """Tracks how long a process has been stopped or blocked in the kernel."""
+
+    sample: ProcessSample | None = None  # The latest sample.
+    since: float | None = None  # When the process was first seen not running; None while it runs.
+    reported: bool = False  # Whether the process has been reported as stuck.
+
+
+@dataclass(frozen=True, slots=True)
+class StuckReport:
+    """A report that a process became stuck or resumed, with its kernel state and the duration in seconds."""
 
     state: str
     seconds: float
 
 
-def follow(before: Stillness, look: Look, now: float) -> tuple[Stillness, Notice | None]:
-    """Take one more look into account; a notice when it has just become stuck, and when it goes on."""
-    if not _still(before.look, look):
-        # a first look at D says nothing yet: it counts only if the next one finds that it did not run in between
-        fresh = Stillness(look, now if look.letter in MEANING else None)
-        if before.said and before.since is not None:
-            return fresh, Notice("R running", now - before.since)
+def follow(before: StallState, sample: ProcessSample, now: float) -> tuple[StallState, StuckReport | None]:
+    """Update the stall state of a process with a new sample of its scheduling state.
+
+    Returns the new stall state, and a report if the process has just become stuck or resumed.
+    """
+    if not _still(before.sample, sample):
+        # A single sample in state D only counts if the next sample shows that the process did not run in between.
+        fresh = StallState(sample, now if sample.letter in MEANING else None)
+        if before.reported and before.since is not None:
+            return fresh, StuckReport("R running", now - before.since)
         return fresh, None
     since = now if before.since is None else before.since
-    if not before.said and now - since > STUCK_AFTER:
-        return Stillness(look, since, True), Notice(f"{look.letter} {MEANING[look.letter]}", now - since)
-    return Stillness(look, since, before.said), None
+    if not before.reported and now - since > STUCK_AFTER:
+        return StallState(sample, since, True), StuckReport(f"{sample.letter} {MEANING[sample.letter]}", now - since)
+    return StallState(sample, since, before.reported), None
 
 
-def _still(before: Look | None, look: Look) -> bool:
-    """True if the process did not run between two looks: both in such a state, and not in and out of it meanwhile."""
-    if before is None or look.letter not in MEANING or before.letter not in MEANING:
+def _still(before: ProcessSample | None, sample: ProcessSample) -> bool:
+    """Return whether two consecutive samples show that the process did not run between them."""
+    if before is None or sample.letter not in MEANING or before.letter not in MEANING:
         return False
-    return look.letter != "D" or look.switches == before.switches
+    return sample.letter != "D" or sample.switches == before.switches

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from reknit.events import (
-    NodeHeld,
+    NodeQuarantined,
     TargetsSet,
     WorkerLeasing,
     WorkerRefused,
@@ -19,34 +19,34 @@ from reknit.events import (
 )
 from reknit.runtime.formatting import counted
 
-from .shutdown import ask, ask_all, kill
-from .state import Decision, Place, Say, State, Watch, one_more
+from .shutdown import kill, request_exit, request_exit_all
+from .state import Decision, Report, State, Watch, WorkerRecord, add_worker
 
 # -------------------------------------------------------------------------------------- Admission, eviction and scaling
 
 
-UNTOLD = -1
-"""A target that nobody tells: whatever is told next is news."""
+UNKNOWN_TARGET = -1
+"""Placeholder for the node's target worker count. It differs from every real target, so the next one is applied."""
 
 
 def on_world(state: State, world: WorldChanged, now: float) -> Decision:
-    """Note who of ours is in the new world and who fell out of it."""
+    """Record which local workers are in a new membership, and which were evicted."""
     if world.run != state.run:
         return Decision(state)
     decision = Decision(replace(state, training=world.status == "running"))
     here = {(m.worker, m.pid): m.role for m in world.members if m.node == state.node}
-    for place in decision.state.places:
-        if (place.worker, place.pid) in here:
-            spare = here[place.worker, place.pid] == "spare"
-            inside = replace(place, member=True, spare=spare, evicted_at=None)
-            decision = Decision(decision.state.with_place(inside), decision.do)
-        elif place.member and world.status != "finished":
-            decision = _fell_out(decision.state, place, world, now).onto(decision.do)
+    for record in decision.state.records:
+        if (record.worker, record.pid) in here:
+            spare = here[record.worker, record.pid] == "spare"
+            inside = replace(record, member=True, spare=spare, evicted_at=None)
+            decision = Decision(decision.state.with_record(inside), decision.do)
+        elif record.member and world.status != "finished":
+            decision = _on_evicted(decision.state, record, world, now).onto(decision.do)
     return decision
 
 
 def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
-    """Start or drain workers to the number that membership names for our node."""
+    """Start or drain workers to reach the count that the membership service has set for this node."""
     target = event.targets.get(state.node)
     if event.run != state.run or target is None or target == state.target:
         return Decision(state)
@@ -54,171 +54,180 @@ def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
 
 
 def on_registered(state: State, event: WorkerRegistered) -> Decision:
-    """A process of ours asks to be let in, for the first time or again."""
-    place = state.place(event.worker)
-    if place is None or event.node != state.node or event.pid != place.pid or not place.living:
+    """Record that a local worker has requested admission to the job, and start watching for its death."""
+    record = state.record(event.worker)
+    if record is None or event.node != state.node or event.pid != record.pid or not record.living:
         return Decision(state)
-    place = replace(
-        place,
+    record = replace(
+        record,
         registered=True,
         ever_registered=True,
         member=False,
         evicted_at=None,
-        incarnation=max(place.incarnation, event.incarnation),
+        incarnation=max(record.incarnation, event.incarnation),
     )
-    return Decision(state.with_place(place), (Watch(place.worker),))
+    return Decision(state.with_record(record), (Watch(record.worker),))
 
 
 def on_leasing(state: State, event: WorkerLeasing) -> Decision:
-    """A process of ours takes leased shards, or has done with them."""
-    place = state.place(event.worker)
-    if place is None or not place.living or event.incarnation < place.incarnation:
+    """Record that a local worker has started or finished processing work items from the shard queue."""
+    record = state.record(event.worker)
+    if record is None or not record.living or event.incarnation < record.incarnation:
         return Decision(state)
-    watched = () if event.over else (Watch(place.worker),)
-    return Decision(state.with_place(replace(place, leasing=not event.over)), watched)
+    watched = () if event.over else (Watch(record.worker),)
+    return Decision(state.with_record(replace(record, leasing=not event.over)), watched)
 
 
 def on_refused(state: State, event: WorkerRefused, now: float) -> Decision:
-    """Not let in: said, and if that is final nothing of it is tried again."""
+    """Report that the job rejected this node or one of its workers, and stop them if the rejection is permanent."""
     if event.worker == state.node:
-        said = Say(f"{state.node} is refused by the job: {event.reason}")
+        message = Report(f"{state.node} was rejected by the job: {event.reason}")
         if not event.final:
-            return Decision(state, (said,))
-        state = replace(state, mode="draining", why=f"refused: {event.reason}", code=1, root=said.text)
-        return ask_all(state, now, state.grace, "refused by the job").onto((said,))
-    refused = state.place(event.worker)
+            return Decision(state, (message,))
+        state = replace(state, mode="draining", why=f"rejected: {event.reason}", code=1, root=message.text)
+        return request_exit_all(state, now, state.grace, "rejected by the job").onto((message,))
+    refused = state.record(event.worker)
     if refused is None or not refused.living or event.incarnation < refused.incarnation:
         return Decision(state)
-    said = Say(f"{event.worker} is refused by the job: {event.reason}")
+    message = Report(f"{event.worker} was rejected by the job: {event.reason}")
     if not event.final:
-        return Decision(state, (said,))
-    # its script is told too and ends with that error; it is not asked, only bounded
-    place = replace(refused, refused=event.reason, evicted_at=None)
-    if place.phase == "alive":
-        place = replace(place, phase="ending", deadline=now + state.grace, why="refused by the job")
-    return Decision(replace(state.with_place(place), root=state.root or said.text), (said,))
+        return Decision(state, (message,))
+    # The script also receives the rejection and exits with that error, so only set a deadline.
+    record = replace(refused, refused=event.reason, evicted_at=None)
+    if record.phase == "alive":
+        record = replace(record, phase="ending", deadline=now + state.grace, why="rejected by the job")
+    return Decision(replace(state.with_record(record), root=state.root or message.text), (message,))
 
 
-def taken_for_gone(state: State, event: WorkerUnreachable, now: float) -> Decision:
-    """A worker that was cut off outside the world is no candidate any more: a fresh one takes its place."""
-    place = state.place(event.worker)
-    if place is None or place.phase != "alive" or event.incarnation < place.incarnation:
+def on_declared_lost(state: State, event: WorkerUnreachable, now: float) -> Decision:
+    """Replace a joining worker that the membership service declared lost during a network partition."""
+    record = state.record(event.worker)
+    if record is None or record.phase != "alive" or event.incarnation < record.incarnation:
         return Decision(state)
-    return kill(state, place, now, "it was taken for gone while this node was cut off", again=True)
+    return kill(state, record, now, "it was declared lost while this node was unreachable", again=True)
 
 
-def not_back(state: State, now: float) -> Decision:
-    """Replace evicted workers that had their time to come back."""
+def replace_evicted(state: State, now: float) -> Decision:
+    """Replace evicted workers that have not rejoined within the eviction grace period."""
     decision = Decision(state)
-    for place in state.places:
-        if place.phase == "alive" and place.evicted_at is not None and now - place.evicted_at > state.evict_grace:
-            why = f"evicted, and not back within {state.evict_grace:g} s"
-            decision = kill(decision.state, place, now, why, again=True).onto(decision.do)
+    for record in state.records:
+        if record.phase == "alive" and record.evicted_at is not None and now - record.evicted_at > state.evict_grace:
+            why = f"it was evicted and did not rejoin within {state.evict_grace:g} s"
+            decision = kill(decision.state, record, now, why, again=True).onto(decision.do)
     return decision
 
 
-def _fell_out(state: State, place: Place, world: WorldChanged, now: float) -> Decision:
-    place = replace(place, member=False)
-    if place.phase != "alive" or place.finished or place.leaving:
-        return Decision(state.with_place(place))
-    state = state.with_place(replace(place, evicted_at=now))
-    if place.error:
-        return Decision(state)  # its script has raised: it will not come back, and has that long to end
-    said = Say(
-        f"{place.worker} is not in world {world.generation} ({world.reason or 'no reason given'}); "
-        f"if it lives, it has {state.evict_grace:g} s to come back"
+def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: float) -> Decision:
+    record = replace(record, member=False)
+    if record.phase != "alive" or record.finished or record.leaving:
+        return Decision(state.with_record(record))
+    state = state.with_record(replace(record, evicted_at=now))
+    if record.error:
+        return Decision(state)  # The script has raised an exception, and has the grace period to exit.
+    message = Report(
+        f"{record.worker} was evicted in generation {world.generation} ({world.reason or 'no reason given'}); if "
+        f"it is still running, it has {state.evict_grace:g} s to rejoin"
     )
-    return Decision(state, (said,))
+    return Decision(state, (message,))
 
 
 def _to_target(state: State, target: int, spares: int, now: float) -> Decision:
-    kept = [p for p in state.places if p.wanted and not p.successor]
+    kept = [p for p in state.records if p.wanted and not p.successor]
     decision = Decision(state)
-    for place in _to_drop(kept, len(kept) - target, spares):
-        unwanted = replace(place, wanted=False)
-        asked = ask(decision.state.with_place(unwanted), unwanted, now, state.grace, "fewer workers were asked for")
-        decision = asked.onto(decision.do)
+    for record in _to_drop(kept, len(kept) - target, spares):
+        unwanted = replace(record, wanted=False)
+        stopping = request_exit(
+            decision.state.with_record(unwanted), unwanted, now, state.grace, "the job was scaled down"
+        )
+        decision = stopping.onto(decision.do)
     for _ in range(target - len(kept)):
-        decision = Decision(one_more(decision.state, now)[0], decision.do)
-    return decision.then(Say(f"{state.node} shall keep {counted(target, 'worker')}, had {len(kept)}"))
+        decision = Decision(add_worker(decision.state, now)[0], decision.do)
+    return decision.then(Report(f"scaling {state.node} to {counted(target, 'worker')} (was {len(kept)})"))
 
 
-def _to_drop(kept: list[Place], number: int, spares: int) -> list[Place]:
-    """Who goes, of equals the last ones first: newcomers, spares that are too many, actives, the other spares."""
-    standing_by = [p for p in kept if p.member and p.spare]
-    stay = standing_by[:spares]
+def _to_drop(kept: list[WorkerRecord], number: int, spares: int) -> list[WorkerRecord]:
+    """Choose the workers to remove in a scale-down.
 
-    def worth(place: Place) -> int:
-        if not place.member:
+    Workers that are still joining are chosen first, then surplus spares, active workers and the remaining spares.
+    """
+    spare_workers = [p for p in kept if p.member and p.spare]
+    stay = spare_workers[:spares]
+
+    def priority(record: WorkerRecord) -> int:
+        if not record.member:
             return 0
-        return 3 if place in stay else 1 if place in standing_by else 2
+        return 3 if record in stay else 1 if record in spare_workers else 2
 
     last_first = kept[::-1]
-    return sorted(last_first, key=worth)[: max(0, number)]
+    return sorted(last_first, key=priority)[: max(0, number)]
 
 
 # ------------------------------------------------------------------------------------------------ Proactive replacement
-# The successor learns beside the ring as any newcomer; where there are as many workers as there may be it stands by as
-# a spare. Once it is in the world the old one is asked to leave, at the end of a step. If it does not come the old one
-# stays.
+# The successor syncs like any joining worker, and waits as a spare if the job is at its maximum size. Once the
+# successor is a member, the old worker is asked to leave at a step boundary. If the successor fails to join, the old
+# worker stays.
 
 
-def start_replacement(state: State, place: Place, now: float, why: str) -> Decision:
-    """Start another worker in place of this one."""
-    if place.successor or place.phase != "alive" or state.mode != "running":
+def start_replacement(state: State, record: WorkerRecord, now: float, why: str) -> Decision:
+    """Start a new worker that will replace a running worker."""
+    if record.successor or record.phase != "alive" or state.mode != "running":
         return Decision(state)
-    state, successor = one_more(state, now)
-    said = Say(f"{successor} takes the place of {place.worker}: {why}")
-    return Decision(state.with_place(replace(place, successor=successor)), (said,))
+    state, successor = add_worker(state, now)
+    message = Report(f"starting {successor} to replace {record.worker}: {why}")
+    return Decision(state.with_record(replace(record, successor=successor)), (message,))
 
 
 def advance_replacements(state: State, now: float) -> Decision:
-    """Ask those to leave whose successors are there; those whose successors were given up stay."""
+    """Gracefully stop each worker whose replacement has joined the job, and keep it if the replacement failed."""
     decision = Decision(state)
-    for place in state.places:
-        if not place.successor or place.phase != "alive" or state.mode != "running":
+    for record in state.records:
+        if not record.successor or record.phase != "alive" or state.mode != "running":
             continue
-        successor = state.place(place.successor)
+        successor = state.record(record.successor)
         if successor is None or not successor.busy:
-            said = Say(f"{place.worker} stays: {place.successor}, which was to take its place, did not come")
-            after = decision.state.with_place(replace(place, successor=""))
+            message = Report(f"keeping {record.worker}: its replacement {record.successor} failed to join")
+            after = decision.state.with_record(replace(record, successor=""))
             if successor is not None:
-                after = after.with_place(replace(successor, wanted=False, result=""))
-            decision = Decision(after, (*decision.do, said))
-        elif successor.phase == "alive" and successor.member and state.training:  # not who had its name and leaves
-            why = f"{place.successor} has taken its place"
-            decision = ask(decision.state, place, now, state.grace, why).onto(decision.do)
+                after = after.with_record(replace(successor, wanted=False, result=""))
+            decision = Decision(after, (*decision.do, message))
+        # The phase check excludes a previous process with the same ID that is still leaving.
+        elif successor.phase == "alive" and successor.member and state.training:
+            why = f"replaced by {record.successor}"
+            decision = request_exit(decision.state, record, now, state.grace, why).onto(decision.do)
     return decision
 
 
 # ----------------------------------------------------------------------------------------------------------- Quarantine
-# Workers that live go on. Where nobody trains (no world yet, or a paused one) workers are started all the same: the run
-# may not go on without this node, and then membership lets it in.
+# Running workers are not affected. If training has not started or is paused, the agent still starts workers, because
+# the run may need this node to continue, and the membership service then admits it.
 
 
-def on_quarantined(state: State, event: NodeHeld, ahead: float, now: float) -> Decision:
-    """Take in that membership keeps a node out; `ahead`: what the broker's clock shows less our monotonic one, seconds.
+def on_quarantined(state: State, event: NodeQuarantined, ahead: float, now: float) -> Decision:
+    """Stop starting workers while the membership service quarantines this node for repeated failures.
 
-    A node that only comes and goes (`flapping`) has healthy workers, which learn meanwhile.
+    `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for `flapping` is ignored,
+    because the node's workers are healthy and can sync state in the meantime.
     """
     if event.node != state.node or event.run != state.run or event.cause != "failing":
         return Decision(state)
-    # no longer than it lasts in all: somebody may have set the broker's clock back
+    # Limit the wait to the quarantine's full duration, in case the broker's clock was set back.
     left = min(event.until - ahead - now, event.seconds)
     if left <= 0.0:
         return Decision(state)
-    said = Say(f"{state.node} is kept out for {left:.0f} s ({event.reason}): no worker is started here meanwhile")
-    return Decision(replace(state, held_until=now + left), (said,))
+    message = Report(
+        f"{state.node} is quarantined for {left:.0f} s ({event.reason}); no workers start on it until then"
+    )
+    return Decision(replace(state, quarantined_until=now + left), (message,))
 
 
 def expire_quarantine(state: State, now: float) -> Decision:
-    """The quarantine is over."""
-    if state.held_until == 0.0 or now < state.held_until:
+    """Lift the node's quarantine if it has expired."""
+    if state.quarantined_until == 0.0 or now < state.quarantined_until:
         return Decision(state)
-    said = Say(f"{state.node} is not kept out any more: workers are started again")
-    return Decision(replace(state, held_until=0.0), (said,))
+    message = Report(f"{state.node} is no longer quarantined; starting workers again")
+    return Decision(replace(state, quarantined_until=0.0), (message,))
 
 
 def quarantine_blocks_forks(state: State) -> bool:
-    """True if a worker that were started now would not be let in."""
-    return state.held_until > 0.0 and state.training
+    """Return whether a worker started now would be denied admission because the node is quarantined."""
+    return state.quarantined_until > 0.0 and state.training

@@ -1,4 +1,4 @@
-"""How workers and the agent come to their end: asked, then killed, then given up, each in bounded time. Pure."""
+"""Decides how workers and the agent shut down: a graceful request, then SIGKILL, each with a deadline."""
 
 from __future__ import annotations
 
@@ -6,160 +6,165 @@ from dataclasses import replace
 
 from reknit.events import AgentLeft, JobFinished
 
-from .state import Action, AskToLeave, Decision, End, Kill, Place, Post, Say, State
+from .state import Action, Decision, End, Kill, Post, Report, RequestExit, State, WorkerRecord
 
 REAP_SECONDS = 5.0
-"""After SIGKILL: how long until a process counts as one that the kernel does not let go."""
+"""Seconds after SIGKILL before a process is considered stuck in the kernel."""
 FAIL_FAST_SECONDS = 5.0
-"""At most this long may workers take to leave a run that has failed."""
+"""Maximum grace period, in seconds, for workers to exit after the run has failed."""
 LINGER_SECONDS = 30.0
-"""How long an agent whose workers have finished waits to hear how the run ended."""
+"""Seconds that an agent whose workers have finished waits for the outcome of the run."""
 GIVE_UP_SECONDS = 5.0
-"""The same when its workers have failed and would again."""
+"""Seconds that an agent whose workers have failed permanently waits for the outcome of the run."""
 
 
-def ask(state: State, place: Place, now: float, seconds: float, why: str) -> Decision:
-    """Make one worker leave: asked now, killed after `seconds`."""
-    match place.phase:
+def request_exit(state: State, record: WorkerRecord, now: float, seconds: float, why: str) -> Decision:
+    """Ask a worker to exit gracefully. The worker is killed if it is still running after `seconds`."""
+    match record.phase:
         case "waiting":
-            return Decision(state.with_place(replace(place, phase="empty", why=why)))
+            return Decision(state.with_record(replace(record, phase="empty", why=why)))
         case "forking":
-            # it is asked as soon as it exists
-            return Decision(state.with_place(replace(place, why=why, again=False, deadline=now + seconds)))
+            # The request is sent as soon as the process exists.
+            return Decision(state.with_record(replace(record, why=why, again=False, deadline=now + seconds)))
         case "alive":
-            gone = replace(place, phase="ending", why=why, again=False, leaving=True, deadline=now + seconds)
-            return Decision(state.with_place(gone), (AskToLeave(place.worker),))
+            gone = replace(record, phase="ending", why=why, again=False, leaving=True, deadline=now + seconds)
+            return Decision(state.with_record(gone), (RequestExit(record.worker),))
         case "ending":
-            sooner = min(place.deadline, now + seconds)
-            return Decision(state.with_place(replace(place, why=why, again=False, deadline=sooner)))
+            sooner = min(record.deadline, now + seconds)
+            return Decision(state.with_record(replace(record, why=why, again=False, deadline=sooner)))
         case _:
-            return Decision(state.with_place(replace(place, again=False)))
+            return Decision(state.with_record(replace(record, again=False)))
 
 
-def kill(state: State, place: Place, now: float, why: str, *, again: bool = False) -> Decision:
-    """End one worker at once; with `again` a fresh one takes its place."""
-    if place.phase == "waiting":
-        return Decision(state.with_place(replace(place, phase="empty", why=why)))
-    if place.phase not in {"alive", "ending"}:
-        return Decision(state.with_place(replace(place, why=why, again=again)))
-    dying = replace(place, phase="killed", why=why, again=again, deadline=now + REAP_SECONDS, evicted_at=None)
-    return Decision(state.with_place(dying), (Kill(place.worker),))
+def kill(state: State, record: WorkerRecord, now: float, why: str, *, again: bool = False) -> Decision:
+    """Kill a worker immediately. If `again` is set, a new process replaces it."""
+    if record.phase == "waiting":
+        return Decision(state.with_record(replace(record, phase="empty", why=why)))
+    if record.phase not in {"alive", "ending"}:
+        return Decision(state.with_record(replace(record, why=why, again=again)))
+    dying = replace(record, phase="killed", why=why, again=again, deadline=now + REAP_SECONDS, evicted_at=None)
+    return Decision(state.with_record(dying), (Kill(record.worker),))
 
 
 def leave(state: State, now: float, why: str) -> Decision:
-    """Take the whole node out politely."""
+    """Drain the node: ask all of its workers to exit gracefully."""
     state = replace(state, mode="draining", why=why)
-    return ask_all(state, now, state.grace, why).onto((Say(f"{state.node} leaves: {why}"),))
+    return request_exit_all(state, now, state.grace, why).onto((Report(f"{state.node} is leaving: {why}"),))
 
 
-def leave_at_once(state: State, now: float, why: str, code: int) -> Decision:
-    """Kill all that runs on the node and go."""
-    state = replace(state, mode="draining", why=why, code=code, hurry=True)
-    decision = Decision(state, (Say(f"{state.node} leaves at once: {why}"),))
-    for place in state.places:
-        after = kill(decision.state, place, now, why)
+def leave_immediately(state: State, now: float, why: str, code: int) -> Decision:
+    """Kill all workers of the node, and then exit with `code`."""
+    state = replace(state, mode="draining", why=why, code=code, skip_grace=True)
+    decision = Decision(state, (Report(f"{state.node} is leaving immediately: {why}"),))
+    for record in state.records:
+        after = kill(decision.state, record, now, why)
         decision = after.onto(decision.do)
     return decision
 
 
 def finish(state: State, event: JobFinished, now: float) -> Decision:
-    """The run is over: after a completed one the scripts may go on to their own end, else the workers are asked."""
+    """Shut down the node at the end of the run.
+
+    If the run completed, the training scripts are allowed to finish. Otherwise the workers are stopped.
+    """
     if event.outcome == "completed":
-        decision = Decision(replace(state, mode="finishing", why="the run is completed"))
-        for place in state.places:
-            # one that is in no world would wait for one that never comes
-            if not (place.finished or place.member):
-                after = ask(decision.state, place, now, state.grace, "the run is completed")
+        decision = Decision(replace(state, mode="finishing", why="the run completed"))
+        for record in state.records:
+            # A worker that is not a member would wait for admission forever.
+            if not (record.finished or record.member):
+                after = request_exit(decision.state, record, now, state.grace, "the run completed")
                 decision = after.onto(decision.do)
         return decision
     if event.outcome == "stopped":
         if state.mode == "draining":
             return Decision(state)
         state = replace(state, mode="draining", why=event.reason or "the run was stopped")
-        return ask_all(state, now, state.grace, state.why)
-    words = _root_words(state, event) if state.training_mode == "ring" else ""  # The launcher prints the root cause.
-    state = replace(state, mode="failing", code=1, why=f"the run failed: {event.reason}", root=words)
-    return ask_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
+        return request_exit_all(state, now, state.grace, state.why)
+    summary = (
+        _failure_summary(state, event) if state.training_mode == "ring" else ""
+    )  # The launcher prints the root cause.
+    state = replace(state, mode="failing", code=1, why=f"the run failed: {event.reason}", root=summary)
+    return request_exit_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
 
 
 def overdue(state: State, now: float) -> Decision:
-    """Take the next measure against each process whose time is up."""
+    """Kill each worker that has missed its shutdown deadline, and stop waiting for workers that survived SIGKILL."""
     decision = Decision(state)
-    for place in state.places:
-        if now < place.deadline:
+    for record in state.records:
+        if now < record.deadline:
             continue
-        if place.phase == "ending":
-            seconds = f"pid {place.pid} did not leave in time ({place.why}): killed"
-            after = kill(decision.state, place, now, place.why, again=place.again)
-            decision = after.then(Say(f"{place.worker} {seconds}")).onto(decision.do)
-        elif place.phase == "killed" or (place.phase == "forking" and decision.state.mode != "running"):
-            decision = _give_up(decision.state, place, now).onto(decision.do)
+        if record.phase == "ending":
+            detail = f"(pid {record.pid}) did not exit in time ({record.why}) and was killed"
+            after = kill(decision.state, record, now, record.why, again=record.again)
+            decision = after.then(Report(f"{record.worker} {detail}")).onto(decision.do)
+        elif record.phase == "killed" or (record.phase == "forking" and decision.state.mode != "running"):
+            decision = _give_up(decision.state, record, now).onto(decision.do)
     return decision
 
 
 def over(state: State, now: float) -> Decision:
-    """End the agent when nothing is left for it to do."""
-    if any(p.busy for p in state.places):
+    """Stop the agent if it has no workers left to supervise."""
+    if any(p.busy for p in state.records):
         return Decision(replace(state, linger_until=None) if state.linger_until is not None else state)
     if state.mode in {"draining", "finishing", "failing"}:
         return _end(state)
     if state.training_mode != "ring":
         return Decision(state)  # If a rank on another node fails, the ranks that have finished start again.
-    kept = [p for p in state.places if p.wanted]
+    kept = [p for p in state.records if p.wanted]
     return _all_done(state, kept, now) if state.mode == "running" and kept else Decision(state)
 
 
-def _all_done(state: State, kept: list[Place], now: float) -> Decision:
-    """No worker runs and none will: leave when the run's end is heard, which may be soon, or without it."""
+def _all_done(state: State, kept: list[WorkerRecord], now: float) -> Decision:
+    """Exit an agent that has no workers left, once the run's outcome is known or the wait for it times out."""
     if not any(p.ever_registered or p.result == "failed" for p in kept):
-        return _end(replace(state, why="its scripts ended"))
+        return _end(replace(state, why="its scripts exited"))
     failed = any(p.result == "failed" for p in kept)
     if state.linger_until is None:
         return Decision(replace(state, linger_until=now + (GIVE_UP_SECONDS if failed else LINGER_SECONDS)))
     if now < state.linger_until:
         return Decision(state)
-    why = "no worker of the node can go on" if failed else "all workers of the node have finished"
+    why = "no worker on this node can continue" if failed else "all workers of the node have finished"
     return _end(replace(state, why=why, code=1 if failed else state.code))
 
 
-def ask_all(state: State, now: float, seconds: float, why: str) -> Decision:
-    """Make all workers leave; see `ask`."""
+def request_exit_all(state: State, now: float, seconds: float, why: str) -> Decision:
+    """Ask all workers of the node to exit gracefully within `seconds`."""
     decision = Decision(state)
-    for place in state.places:
-        decision = ask(decision.state, place, now, seconds, why).onto(decision.do)
+    for record in state.records:
+        decision = request_exit(decision.state, record, now, seconds, why).onto(decision.do)
     return decision
 
 
-def _give_up(state: State, place: Place, now: float) -> Decision:
-    if place.phase == "forking":
-        return Decision(state.with_place(replace(place, phase="empty", result="failed")))
-    said: tuple[Action, ...] = (
-        Say(f"{place.worker}: PID {place.pid} not reaped: SIGKILL did not end it in {REAP_SECONDS:g} s"),
+def _give_up(state: State, record: WorkerRecord, now: float) -> Decision:
+    if record.phase == "forking":
+        return Decision(state.with_record(replace(record, phase="empty", result="failed")))
+    messages: tuple[Action, ...] = (
+        Report(f"{record.worker}: PID {record.pid} not reaped: still running {REAP_SECONDS:g} s after SIGKILL"),
     )
-    if place.again and state.mode == "running":
-        return Decision(state.with_place(replace(place, phase="waiting", due=now, again=False, why="")), said)
-    return Decision(state.with_place(replace(place, phase="empty", result="failed")), said)
+    if record.again and state.mode == "running":
+        return Decision(state.with_record(replace(record, phase="waiting", due=now, again=False, why="")), messages)
+    return Decision(state.with_record(replace(record, phase="empty", result="failed")), messages)
 
 
 def _end(state: State) -> Decision:
     done = state.mode != "draining" and state.code == 0
     left = AgentLeft(node=state.node, reason=state.why, joined=state.joined, done=done)
-    words = state.root if state.code == 1 else ""
+    summary = state.root if state.code == 1 else ""
     return Decision(
         replace(state, mode="ended"),
-        (Post(left, f"left/{state.node}/{state.joined}"), End(state.code, words)),
+        (Post(left, f"left/{state.node}/{state.joined}"), End(state.code, summary)),
     )
 
 
-def _root_words(state: State, event: JobFinished) -> str:
-    """The last words of a failed run: the root first, if it is ours its last line; else what the log says of it."""
+def _failure_summary(state: State, event: JobFinished) -> str:
+    """Return the agent's final message for a failed run: the reason, the first worker that failed, and its error."""
     lines = [f"the run failed: {event.reason or 'no reason given'}"]
-    place = state.place(event.root_worker) if event.root_worker else None
+    record = state.record(event.root_worker) if event.root_worker else None
     if event.root_worker:
-        lines.append(f"it began with {event.root_worker}" + (f", see {place.log}" if place and place.log else ""))
-    if place and place.tail.strip():
-        # the whole of it was shown when it came, and the launcher's summary has it
-        lines.append(f"  {place.tail.rstrip().splitlines()[-1].strip()}")
+        lines.append(f"first failure: {event.root_worker}" + (f", see {record.log}" if record and record.log else ""))
+    if record and record.tail.strip():
+        # The full traceback was already printed, and the launcher's summary repeats it.
+        lines.append(f"  {record.tail.rstrip().splitlines()[-1].strip()}")
     elif not event.root_worker and state.root:
         lines.append(state.root)
     return "\n".join(lines)

@@ -14,92 +14,98 @@ from typing import Literal
 from reknit import events
 from reknit.events import Event, RankError, WorldChanged
 
-from .frozen_process import Look, Stillness
+from .frozen_process import ProcessSample, StallState
 
 # ---------------------------------------------------------------------------------------------------------------- State
 
 
 Phase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
-"""waiting: to be forked at `due`; forking; alive; ending: asked to leave, killed at `deadline`; killed: SIGKILL sent,
-given up as unreaped at `deadline`; empty: no process, and none wanted."""
+"""The lifecycle phase of a worker process.
+
+`waiting`: will be forked at `due`. `ending`: was asked to exit, and is killed at `deadline`. `killed`: was sent
+SIGKILL, and is abandoned at `deadline`. `empty`: no process exists or is scheduled.
+"""
 
 Mode = Literal["starting", "running", "draining", "finishing", "failing", "ended"]
-"""starting: the log is being read; draining: this node leaves; finishing: the run is completed, scripts may go on to
-their end; failing: the run failed."""
+"""The lifecycle phase of the agent.
+
+`starting`: reading the event log. `draining`: the node is leaving. `finishing`: the run completed, and scripts may run
+to their end. `failing`: the run failed.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """A worker id of this node and the process that has it now, if any."""
+class WorkerRecord:
+    """The agent's bookkeeping for one worker, which persists across restarts of the worker's process."""
 
-    worker: str  # the id, `<node>-<index>`
-    phase: Phase = "waiting"  # see `Phase`
-    wanted: bool = True  # the node shall keep a worker here; False after a scale down or a drain of this worker
-    due: float = 0.0  # monotonic second of the next fork (waiting)
-    deadline: float = 0.0  # monotonic second of the next measure (ending, killed)
-    attempt: int = 0  # processes forked so far
-    failures: int = 0  # failures in a row
-    incarnation: int = 0  # of the present process, else of the last one
-    pid: int = 0  # of the present process, else of the last one
-    forked_at: float = 0.0  # monotonic second
-    registered: bool = False  # this process has asked to be let in
-    ever_registered: bool = False  # some process of this id had
-    leasing: bool = False  # it takes leased shards: one that fails is tried again by others, up to a limit
-    member: bool = False  # this process is, as far as the log goes, in the world
-    spare: bool = False  # ... as a spare.
-    finished: bool = False  # this process left the step loop with the last step applied
-    leaving: bool = False  # this process leaves politely, whoever asked it
-    evicted_at: float | None = None  # monotonic second at which a newer world came without this living process
-    stillness: Stillness = field(default_factory=Stillness)  # see `frozen_process`
-    step: int = -1  # last step heard of, -1 for none
-    successor: str = ""  # worker that takes its place: this one leaves once that is in the world
-    refused: str = ""  # why the job does not let it in
-    error: str = ""  # what its script raised, one line
-    why: str = ""  # why we end it, in words; empty while we do not
-    again: bool = False  # after we have killed it a fresh one takes its place
-    tail: str = ""  # last stderr lines of its last failure
-    log: str = ""  # path of its log
-    result: Literal["", "ok", "failed"] = ""  # how its last process ended: `ok`, `failed`, or empty for neither
+    worker: str  # The worker ID, `<node>-<index>`.
+    phase: Phase = "waiting"
+    wanted: bool = True  # False after this worker was drained or removed by a scale-down.
+    due: float = 0.0  # Monotonic time of the next fork, in phase `waiting`.
+    deadline: float = 0.0  # Monotonic time of the next escalation, in phases `ending` and `killed`.
+    attempt: int = 0  # Number of processes forked so far.
+    failures: int = 0  # Number of consecutive failures.
+    incarnation: int = 0  # Incarnation of the current or most recent process.
+    pid: int = 0  # PID of the current or most recent process.
+    forked_at: float = 0.0  # Monotonic time of the latest fork.
+    registered: bool = False  # Whether the current process has requested admission.
+    ever_registered: bool = False  # Whether any process with this ID has requested admission.
+    leasing: bool = False  # Whether the process works on leased shards, which other workers retry if it fails.
+    member: bool = False  # Whether the process is in the latest membership.
+    spare: bool = False  # Whether the process is a member with the role of a spare.
+    finished: bool = False  # Whether the process left the training loop after applying the last step.
+    leaving: bool = False  # Whether the process is leaving gracefully.
+    evicted_at: float | None = None  # Monotonic time at which the running process was evicted.
+    stall: StallState = field(default_factory=StallState)  # How long the process has not been running.
+    step: int = -1  # Latest reported step; -1 if there is none.
+    successor: str = ""  # The worker that replaces this one. This worker leaves once the successor is a member.
+    refused: str = ""  # The reason why the job rejected this worker.
+    error: str = ""  # One-line summary of the exception that the script raised.
+    why: str = ""  # The reason why the agent is stopping the process; empty otherwise.
+    again: bool = False  # Whether to start a new process after the agent has killed this one.
+    tail: str = ""  # The last stderr lines of the latest failure.
+    log: str = ""  # Path of the worker's log file.
+    result: Literal["", "ok", "failed"] = ""  # Outcome of the most recent process; empty if there is none.
     address: str = ""  # The port reserved for a rank process; empty if the process was forked as a ring worker.
     rank: int = -1  # The rank that the process was started with; -1 while it is idle.
     rank_error: events.RankError | None = None  # Why the agent killed the rank, if that counts as its failure.
 
     @property
     def living(self) -> bool:
-        """True while there is a process, or one is being forked."""
+        """Whether the worker has a process, or one is being forked."""
         return self.phase in {"forking", "alive", "ending", "killed"}
 
     @property
     def busy(self) -> bool:
-        """True while there is, or will be, a process."""
+        """Whether the worker has a process or is scheduled to get one."""
         return self.living or self.phase == "waiting"
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The node."""
+    """The state on which the agent bases its decisions: the status of its node and of each local worker."""
 
-    node: str  # its name
-    job: str  # the job's name
-    run: str  # unique id of the run
-    grace: float  # seconds from SIGTERM to SIGKILL
-    evict_grace: float  # seconds that an evicted worker gets to come back
-    places: tuple[Place, ...]  # by index
-    mode: Mode = "starting"  # see `Mode`
-    joined: int = 0  # stream sequence of our node.joined; 0 until it is known
-    begun: bool = False  # the log has come to our run's submission
-    host: str = ""  # where this agent runs, to recognise a second agent of the node's name
-    pid: int = 0  # this agent's
-    training: bool = False  # the newest world of the run is at work
-    held_until: float = 0.0  # monotonic second at which the node's quarantine ends, 0: it is in none
-    target: int = 0  # how many workers the node shall keep, as last told
-    why: str = ""  # why the node drains, or how the run ended
-    code: int = 0  # exit code so far
-    root: str = ""  # the failure that everything began with, for the last words
-    hurry: bool = False  # nobody is asked any more, only killed
-    signals: int = 0  # how many SIGTERM and SIGINT so far
-    signalled_at: float = 0.0  # monotonic second of the first one
-    linger_until: float | None = None  # monotonic second until which an agent without workers waits for the run's end
+    node: str  # Name of the node.
+    job: str  # Name of the job.
+    run: str  # Unique ID of the run.
+    grace: float  # Seconds between SIGTERM and SIGKILL.
+    evict_grace: float  # Seconds that an evicted worker has to rejoin.
+    records: tuple[WorkerRecord, ...]  # The node's workers, ordered by index.
+    mode: Mode = "starting"
+    joined: int = 0  # Sequence number of this agent's `node.joined` event; 0 until it is published.
+    submitted: bool = False  # Whether the run's submission has been read from the event log.
+    host: str = ""  # Address of this agent, used to detect a second agent with the same node name.
+    pid: int = 0  # PID of this agent.
+    training: bool = False  # Whether the latest membership has the status `running`.
+    quarantined_until: float = 0.0  # Monotonic time at which the node's quarantine ends; 0 if it is not quarantined.
+    target: int = 0  # The latest worker count that was set for this node.
+    why: str = ""  # The reason why the node is draining, or how the run ended.
+    code: int = 0  # The agent's exit code so far.
+    root: str = ""  # The first failure, for the agent's final message.
+    skip_grace: bool = False  # Whether workers are killed without a grace period.
+    signals: int = 0  # Number of stop signals received.
+    signaled_at: float = 0.0  # Monotonic time of the first stop signal.
+    linger_until: float | None = None  # Monotonic time until which an agent without workers waits for the run to end.
     stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
     training_mode: events.Mode = "ring"
     # The remaining fields are only used outside ring mode. See `ranks.py`.
@@ -113,49 +119,54 @@ class State:
     stopping: bool = False  # The ranks of that attempt have been asked to stop.
     attempt_failed: bool = False  # A rank or a node of that attempt has failed.
     untrusted: bool = False  # That attempt spans hosts, although `allow_remote` is not set.
-    others_run: bool = False  # The latest world is running.
+    others_run: bool = False  # Whether the latest membership has the status `running`.
 
     @property
     def healthy(self) -> bool:
-        """Whether all ranks of the attempt can still reach a step boundary together."""
+        """Whether no rank has failed since the last restart, so that all ranks can still stop at a step boundary."""
         return not self.attempt_failed and self.mode != "failing"
 
-    def place(self, worker: str) -> Place | None:
-        """Return the place of a worker id, None if it is not of this node."""
-        return next((p for p in self.places if p.worker == worker), None)
+    def record(self, worker: str) -> WorkerRecord | None:
+        """Return the record of a worker, or None if the worker is not on this node."""
+        return next((p for p in self.records if p.worker == worker), None)
 
-    def with_place(self, place: Place) -> State:
-        """Return the state with one place replaced."""
-        return dataclasses.replace(self, places=tuple(place if p.worker == place.worker else p for p in self.places))
+    def with_record(self, record: WorkerRecord) -> State:
+        """Return a copy of the agent state in which one worker's record is replaced."""
+        return dataclasses.replace(
+            self, records=tuple(record if p.worker == record.worker else p for p in self.records)
+        )
 
 
-def _place_id(node: str, index: int) -> str:
-    """Return the id of a node's worker."""
+def _worker_id(node: str, index: int) -> str:
+    """Return the ID of the worker with the given index on a node."""
     return f"{node}-{index}"
 
 
 def fresh(node: str, job: str, run: str, nproc: int, *, grace: float, evict_grace: float, host: str, pid: int) -> State:
     """Return the state of a node whose agent has just started."""
-    places = tuple(Place(_place_id(node, i)) for i in range(nproc))
-    return State(node, job, run, grace, evict_grace, places, host=host, pid=pid, target=nproc)
+    records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
+    return State(node, job, run, grace, evict_grace, records, host=host, pid=pid, target=nproc)
 
 
-def one_more(state: State, now: float) -> tuple[State, str]:
-    """Have another worker started; return the state with it, and its id."""
-    for place in state.places:
-        if place.wanted or place.refused:
+def add_worker(state: State, now: float) -> tuple[State, str]:
+    """Schedule the start of an additional worker. Returns the new state and the worker's ID."""
+    for record in state.records:
+        if record.wanted or record.refused:
             continue
-        if place.living:
-            # still on its way out: its successor is forked when it is gone
-            return state.with_place(dataclasses.replace(place, wanted=True, again=True)), place.worker
-        fresh = Place(place.worker, due=now, attempt=place.attempt, incarnation=place.incarnation)
-        return state.with_place(dataclasses.replace(fresh, ever_registered=place.ever_registered)), place.worker
-    new = Place(_place_id(state.node, len(state.places)), due=now)
-    return dataclasses.replace(state, places=(*state.places, new)), new.worker
+        if record.living:
+            # The previous process is still exiting. The new one is forked after that.
+            return state.with_record(dataclasses.replace(record, wanted=True, again=True)), record.worker
+        fresh = WorkerRecord(record.worker, due=now, attempt=record.attempt, incarnation=record.incarnation)
+        return state.with_record(dataclasses.replace(fresh, ever_registered=record.ever_registered)), record.worker
+    new = WorkerRecord(_worker_id(state.node, len(state.records)), due=now)
+    return dataclasses.replace(state, records=(*state.records, new)), new.worker
 
 
 def next_incarnation(wall_ms: int, attempt: int, last: int) -> int:
-    """Return `wall_ms << 8 | attempt & 255`, or `last + 1` should the wall clock have been set back."""
+    """Return the incarnation number for a new worker process, which increases with every restart.
+
+    The number is `wall_ms << 8 | attempt & 255`, or `last + 1` if the wall clock was set back.
+    """
     return max((wall_ms << 8) | (attempt & 255), last + 1)
 
 
@@ -163,25 +174,25 @@ def next_incarnation(wall_ms: int, attempt: int, last: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
-    """An event of the job, from the log."""
+class EventReceived:
+    """Reducer input: an event of the job was received from the event log."""
 
-    event: Event  # what was said
-    seq: int  # its place in the stream
-    now: float  # monotonic seconds
-    ahead: float = 0.0  # what the broker's clock shows, seconds since the epoch, less our monotonic clock
+    event: Event
+    seq: int  # Sequence number in the event log.
+    now: float  # Monotonic time of receipt, in seconds.
+    ahead: float = 0.0  # The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
 
 
 @dataclass(frozen=True, slots=True)
-class Began:
-    """The log is read up to our node.joined and beyond: workers may start."""
+class StartupCompleted:
+    """Reducer input: the agent has caught up with the event log, so workers may start."""
 
     now: float
 
 
 @dataclass(frozen=True, slots=True)
 class Forked:
-    """A worker process exists."""
+    """Reducer input: a worker process was forked."""
 
     worker: str
     incarnation: int
@@ -192,7 +203,7 @@ class Forked:
 
 @dataclass(frozen=True, slots=True)
 class ForkFailed:
-    """No process could be made."""
+    """Reducer input: a worker process could not be forked."""
 
     worker: str
     error: str
@@ -201,35 +212,35 @@ class ForkFailed:
 
 @dataclass(frozen=True, slots=True)
 class Dying:
-    """The kernel has begun to end a worker process; that it was reaped follows."""
+    """Reducer input: a worker process is terminating. An `Exited` input follows once it has been reaped."""
 
-    worker: str  # its id
-    pid: int  # of the process
-    now: float  # monotonic seconds
-    others: tuple[str, ...] = ()  # workers here whose processes were sent SIGKILL too
+    worker: str
+    pid: int
+    now: float  # Monotonic time in seconds.
+    others: tuple[str, ...] = ()  # Other local workers that were also sent SIGKILL.
 
 
 @dataclass(frozen=True, slots=True)
 class Exited:
-    """A worker process was reaped."""
+    """Reducer input: a worker process has exited and was reaped."""
 
-    worker: str  # its id
-    pid: int  # which of its processes
-    code: int  # exit status, or minus the signal's number
-    now: float  # monotonic second of the notice
-    out_of_memory: bool = False  # the OOM killer's counter of our cgroup rose
-    machine_short: bool = False  # the machine's rose
-    orphaned: bool = False  # the process that forks this node's workers was ended, and they with it
-    stderr_tail: str = ""  # its last lines on stderr
-    step: int = -1  # last step its heartbeats told, -1 for none
-    log: str = ""  # path of its log
+    worker: str
+    pid: int
+    code: int  # Exit status, or the negated signal number.
+    now: float  # Monotonic time at which the exit was detected.
+    out_of_memory: bool = False  # Whether the OOM kill counter of the agent's cgroup increased.
+    machine_short: bool = False  # Whether the machine-wide OOM kill counter increased.
+    orphaned: bool = False  # Whether the worker died because the forkserver was killed.
+    stderr_tail: str = ""  # The last lines that the process wrote to stderr.
+    step: int = -1  # Latest step in the worker's heartbeats; -1 if there is none.
+    log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
 
 
 @dataclass(frozen=True, slots=True)
 class Selected:
-    """The script in a rank process selected a mode."""
+    """Reducer input: the script in a rank process has selected a training mode (ring or restart)."""
 
     worker: str
     mode: Literal["restart", "ring"]
@@ -240,28 +251,30 @@ class Selected:
 
 @dataclass(frozen=True, slots=True)
 class Preloaded:
-    """New processes are now forked with the script's imports already loaded."""
+    """Reducer input: new worker processes are now forked with the script's imports already loaded."""
 
     now: float
 
 
 @dataclass(frozen=True, slots=True)
 class Ticked:
-    """A quarter of a second has passed; how the living workers look."""
+    """Reducer input: the 250 ms timer fired. Includes a sample of the process state of each running worker."""
 
     now: float
-    looks: Mapping[str, Look]
+    samples: Mapping[str, ProcessSample]
 
 
 @dataclass(frozen=True, slots=True)
-class Signalled:
-    """The agent received a signal that stops the node."""
+class Signaled:
+    """Reducer input: the agent received a stop signal, such as SIGTERM."""
 
     number: int
     now: float
 
 
-Input = Heard | Began | Forked | ForkFailed | Dying | Exited | Ticked | Signalled | Selected | Preloaded
+Input = (
+    EventReceived | StartupCompleted | Forked | ForkFailed | Dying | Exited | Ticked | Signaled | Selected | Preloaded
+)
 
 
 # -------------------------------------------------------------------------------------------------------------- Actions
@@ -269,81 +282,84 @@ Input = Heard | Began | Forked | ForkFailed | Dying | Exited | Ticked | Signalle
 
 @dataclass(frozen=True, slots=True)
 class Fork:
-    """Make a process for a worker id, once what its last process left behind is gone."""
+    """Action: fork a new process for a worker, once the child processes of its previous process have exited."""
 
     worker: str
     attempt: int
     last_incarnation: int
-    behind: bool = False
-    """Others train already: it stands back until it is one of them."""
+    low_priority: bool = False
+    """Whether to run at lower CPU priority until admitted, because other workers are already training."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartRanks:
-    """Start the script in the node's idle processes."""
+    """Action: start the training script in this node's idle rank processes."""
 
     world: WorldChanged
     serve_store: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class AskToLeave:
-    """Ask a process to exit: a ring worker with SIGTERM, and a rank's process group with the node's stop signal."""
+class RequestExit:
+    """Action: ask a worker process to exit gracefully.
+
+    A ring worker receives SIGTERM. In restart mode, the rank's process group receives the node's stop signal.
+    """
 
     worker: str
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """SIGKILL to the worker and all that belongs to it."""
+    """Action: send SIGKILL to a worker and its process group."""
 
     worker: str
 
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """Be told at once when the worker's process ends."""
+    """Action: start watching a worker process, so that its death is detected before it is reaped."""
 
     worker: str
 
 
 @dataclass(frozen=True, slots=True)
 class Post:
-    """Put an event on the log, through the outbox."""
+    """Action: queue an event for publishing to the job's event log."""
 
     event: Event
     id: str
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
-    """A line for people, on stderr."""
+class Report:
+    """Action: print a message on stderr."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The agent's work is done."""
+    """Action: exit the agent with a code and an optional final message."""
 
     code: int
-    last_words: str = ""
+    final_message: str = ""
 
 
-Action = Fork | StartRanks | AskToLeave | Kill | Watch | Post | Say | End
+Action = Fork | StartRanks | RequestExit | Kill | Watch | Post | Report | End
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The next state and what to do."""
+    """The result of the agent's reducer: the next state and the actions to perform."""
 
     state: State
     do: tuple[Action, ...] = ()
 
     def then(self, *do: Action) -> Decision:
-        """Return this decision with more to do."""
+        """Return a copy of this decision with actions appended."""
         return Decision(self.state, self.do + do)
 
     def onto(self, before: tuple[Action, ...]) -> Decision:
-        """Return this decision with something to do first."""
+        """Return a copy of this decision with actions prepended."""
         return Decision(self.state, before + self.do)

@@ -1,1 +1,1 @@
-"""Files of the training data at hand: on this node's disk, else from another node, else from where they are kept."""
+"""The cache behind ``reknit.open``. It reads a file from the local disk, from another node, or from its origin."""

@@ -1,4 +1,4 @@
-"""`reknit.open`: a file of the training data, read once from where it is kept, and then from the nodes' disks."""
+"""Implements `reknit.open`, which reads a data file from its origin once and then from the disks of the nodes."""
 
 from __future__ import annotations
 
@@ -15,49 +15,55 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
 from reknit.runtime.errors import UsageError
 
-from .disk_cache import ANY_RUN, NoRoom, name_of, written
+from .disk_cache import ANY_RUN, CacheFullError, name_of, written
 from .peer_files import Peers, disk_of, ranked
 
-_NO_MARKS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
-"""What a store tells of a file that may be the same when its content is another one."""
+_NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
+"""Metadata keys that do not identify a file's version, because they can stay the same when the content changes."""
 
 
-def open(  # noqa: A001 - as fsspec and PIL have it
+def open(  # noqa: A001 - the same name as in fsspec and PIL
     address: str | os.PathLike[str], mode: str = "rb", **options: Any
 ) -> BinaryIO:
-    """Open a file of the training data to read, as `open(address, "rb")` does, wherever it is kept.
+    """Open a local or remote data file for reading, like ``open(address, "rb")``, and cache it on the job's nodes.
 
-    Under `reknit run` it is read from there once: then copies are on the disks of `--data-copies` nodes, and of those
-    that have used it. Without a launcher it is read from where it is.
+    Under ``reknit run``, the file is read from its origin once. It is then stored on ``--data-copies`` nodes and on
+    every node that has used it. Without a launcher, the file is always read from its origin.
 
     Args:
-        address: a path, on a slow network mount say, or an address that fsspec knows: `s3://…`, `https://…`.
-        mode: there is only this one.
-        options: for the file system of that address, as `fsspec.open` takes them.
+        address: A path, for example on a slow network mount, or a URL that fsspec supports, such as ``s3://…``.
+        mode: Must be ``"rb"``.
+        options: Options for the file system, as for ``fsspec.open``.
 
     Raises:
-        UsageError: another mode.
-        FileNotFoundError: there is no such file. Where it is on no disk here and cannot be read, the store says why.
-        ImportError: the package for such addresses is not installed; the text names it.
+        UsageError: If ``mode`` is not ``"rb"``.
+        FileNotFoundError: If the file does not exist. Other errors of the file system are raised unchanged.
+        ImportError: If the fsspec package for the URL's protocol is not installed.
+
+    Example:
+        ```python
+        with reknit.open("s3://bucket/images/0001.jpg") as file:
+            image = PIL.Image.open(file).convert("RGB")
+        ```
     """
     if mode != "rb":
         raise UsageError(
-            f"reknit.open reads bytes, and mode is {mode!r}",
-            hint="for text: io.TextIOWrapper(reknit.open(path)); files are written with the open that is built in",
+            f"reknit.open supports only mode 'rb', got {mode!r}",
+            hint="to read text, use io.TextIOWrapper(reknit.open(path)); to write a file, use the built-in open",
         )
     store, path = url_to_fs(os.fspath(address), **options)
-    here = _here()
-    return cast("BinaryIO", store.open(path, "rb")) if here is None else here.open(store, path)
+    files = _run_files()
+    return cast("BinaryIO", store.open(path, "rb")) if files is None else files.open(store, path)
 
 
 @functools.cache
-def _here() -> Files | None:
+def _run_files() -> Files | None:
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     return Files(context) if context is not None and context.data_dir else None
 
 
 class Files:
-    """The files of one run, as a process of a node opens them."""
+    """Opens the data files of one run through the local cache and the caches of other nodes."""
 
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
@@ -65,11 +71,11 @@ class Files:
         self._peers = Peers(context, self._disk)
 
     def open(self, store: AbstractFileSystem, path: str) -> BinaryIO:
-        """Open a file of a store."""
+        """Open ``path`` in the file system ``store``, fetching it first if it is not in the local cache."""
         address = store.unstrip_protocol(path)
-        if store.storage_options:  # which archive, host or endpoint: the path alone may be that of several files
+        if store.storage_options:  # The same path can name different files in different archives or on different hosts.
             address += f" {sorted(store.storage_options.items())}"
-        name = name_of(self._context.run, address)  # all of a run read the same content
+        name = name_of(self._context.run, address)  # All workers of a run read the same version of a file.
         found = self._disk.find(name)
         if found is not None:
             return found[0]
@@ -80,24 +86,26 @@ class Files:
     def _fetch(self, store: AbstractFileSystem, path: str, address: str, name: str) -> BinaryIO:
         nodes, copies = self._peers.nodes(), self._context.data_copies
         order = ranked(address, [*nodes, self._context.node])
-        # one more than there are owners: where a node has come, the last of them is another one
-        asked = [nodes[node] for node in order[: copies + 1] if node in nodes]
+        # Query one node more than there are copies, because a node that has just joined may have displaced an owner.
+        owners = [nodes[node] for node in order[: copies + 1] if node in nodes]
         names = [name]
-        found = self._ask(asked, name)
+        found = self._get_from_peers(owners, name)
         if found is None:
-            # this run has not read it yet; what earlier runs have read counts if the store's file is still the same
-            about = store.info(path)
-            if about.get("type") == "directory":
-                raise IsADirectoryError(errno.EISDIR, "is a folder", path)  # the address may hold a password
-            marks = {key: value for key, value in about.items() if key not in _NO_MARKS}
-            if marks:
-                names.append(name_of(ANY_RUN, f"{address} {sorted(marks.items())}"))
-                found = self._disk.find(names[1]) or self._ask(asked, names[1])
+            # This run has not read the file yet. A copy from an earlier run is valid if the origin's version is
+            # unchanged.
+            info_dict = store.info(path)
+            if info_dict.get("type") == "directory":
+                # Report the path, because the URL may contain a password.
+                raise IsADirectoryError(errno.EISDIR, "Is a directory", path)
+            version = {key: value for key, value in info_dict.items() if key not in _NOT_VERSION_KEYS}
+            if version:
+                names.append(name_of(ANY_RUN, f"{address} {sorted(version.items())}"))
+                found = self._disk.find(names[1]) or self._get_from_peers(owners, names[1])
             if found is None:
-                read = functools.partial(_read, store, path, about.get("size"))
+                read = functools.partial(_read, store, path, info_dict.get("size"))
                 try:
                     found = self._disk.add(names, read)
-                except NoRoom:
+                except CacheFullError:
                     found = written(os.memfd_create("reknit-file"), read)
             else:
                 self._disk.link(names, found[1])
@@ -106,12 +114,12 @@ class Files:
                 self._peers.give(nodes[node], names, *found)
         return found[0]
 
-    def _ask(self, members: Sequence[Member], name: str) -> tuple[BinaryIO, str] | None:
+    def _get_from_peers(self, members: Sequence[Member], name: str) -> tuple[BinaryIO, str] | None:
         return next(filter(None, (self._peers.get(member, name) for member in members)), None)
 
 
 def _read(store: AbstractFileSystem, path: str, size: int | None, file: BinaryIO) -> None:
-    store.get_file(path, f"/proc/self/fd/{file.fileno()}")  # most stores write to a path only
-    came = os.fstat(file.fileno()).st_size
-    if size and came < size:
-        raise OSError(errno.EIO, f"only {came} of {size} bytes came", path)
+    store.get_file(path, f"/proc/self/fd/{file.fileno()}")  # Most file systems can only write to a path.
+    received = os.fstat(file.fileno()).st_size
+    if size and received < size:
+        raise OSError(errno.EIO, f"received only {received} of {size} bytes", path)

@@ -1,10 +1,10 @@
-"""Files from and for other nodes, over connections beside the ring.
+"""Transfers cached files between nodes, over connections that are separate from the ring.
 
-    asker -> {get: name}                  member -> {digest, size}, the bytes     or {}: it is not here
-    giver -> {names, digest, size}        member -> {wanted}                      then the bytes, if they are
+    client -> {get: name}               server -> {digest, size} and the content, or {} if the file is not cached
+    client -> {names, digest, size}     server -> {wanted}; if true, the client sends the content
 
-Each file has its owners, the nodes that rank first for it (rendezvous hashing): all agree on them without a word, and
-when a node is lost only its own files get another one.
+The owners of a file are chosen by rendezvous hashing. All nodes agree on them without communication, and the loss of a
+node changes the owners of only the files that it stored.
 """
 
 from __future__ import annotations
@@ -33,48 +33,48 @@ from reknit.worker.links.peer_connection import SideServer
 
 from .disk_cache import DiskCache, digest_of_text
 
-_ANY_WORLD = 1 << 62  # generation of a hello: a file is the same in every world
+_ANY_WORLD = 1 << 62  # The generation sent when connecting. Files do not depend on the membership.
 _PURPOSE = "file"
-_AWAY = 10.0  # seconds in which a member that could not be reached is not asked
+_RETRY_AFTER = 10.0  # Seconds for which an unreachable worker is not contacted again.
 
 
 def ranked(address: str, nodes: Iterable[str]) -> list[str]:
-    """Order nodes for a file: the first ones are to have it, whoever asks."""
+    """Sort nodes by their rendezvous hash for a file. The first nodes in the result are responsible for caching it."""
     return sorted(nodes, key=lambda node: digest_of_text(f"{node} {address}"))
 
 
 def disk_of(context: WorkerContext) -> DiskCache:
-    """The files on this node's disk."""
+    """Return the disk cache of this worker's node."""
     return DiskCache(Path(context.data_dir), context.data_size << 30)
 
 
 class FileServer(SideServer):
-    """Gives other nodes what is on this one's disk, and keeps what they give it."""
+    """Serves this node's cached files to other nodes, and stores the files that they send."""
 
     def __init__(self, context: WorkerContext) -> None:
-        super().__init__(_PURPOSE, self._answer)
+        super().__init__(_PURPOSE, self._handle_requests)
         self._disk = disk_of(context)
         self._list = _list_of(context)
 
     def serving(self, members: Sequence[Member]) -> None:
-        """Tell the processes that the script has forked who is there now: by a file, since they hear nothing else."""
-        with contextlib.suppress(OSError):  # then they read what others have from where it is kept
+        """Write the job's current workers to a file, so that data loader processes can find peers that cache files."""
+        with contextlib.suppress(OSError):  # Without the list, those processes read files from their origin.
             own_directory(self._list.parent)
             new = self._list.with_suffix(".new")
             new.write_bytes(msgspec.json.encode(members))
             new.replace(self._list)
 
     def close(self) -> None:
-        """End all connections."""
+        """Close the file server's connections and delete the file that lists the job's workers."""
         super().close()
         with contextlib.suppress(OSError):
             self._list.unlink()
 
-    def _answer(self, sock: socket.socket) -> None:
+    def _handle_requests(self, sock: socket.socket) -> None:
         while True:
-            asked = peer_connection.receive(sock, 4096)
-            if "get" in asked:
-                found = self._disk.find(asked["get"])
+            request = peer_connection.receive(sock, 4096)
+            if "get" in request:
+                found = self._disk.find(request["get"])
                 if found is None:
                     peer_connection.send(sock, {})
                     continue
@@ -82,7 +82,7 @@ class FileServer(SideServer):
                     peer_connection.send(sock, {"digest": found[1], "size": os.fstat(file.fileno()).st_size})
                     sock.sendfile(file)
             else:
-                names, digest, size = asked["names"], asked["digest"], asked["size"]
+                names, digest, size = request["names"], request["digest"], request["size"]
                 wanted = not self._disk.link(names, digest)
                 peer_connection.send(sock, {"wanted": wanted})
                 if wanted:
@@ -90,16 +90,16 @@ class FileServer(SideServer):
 
 
 class Peers:
-    """Asks the other nodes for files; safe in any thread, and in a process that was forked."""
+    """The client that exchanges cached data files with other nodes. Safe to use from any thread and after a fork."""
 
     def __init__(self, context: WorkerContext, disk: DiskCache) -> None:
         self._context, self._disk = context, disk
         self._list = _list_of(context)
-        self._mine = threading.local()  # connections of this thread
-        self._away: dict[str, float] = {}  # address -> until when it is not asked again
+        self._local = threading.local()  # The connections of the current thread.
+        self._retry_at: dict[str, float] = {}  # Maps an unreachable address to the time at which it is tried again.
 
     def nodes(self) -> dict[str, Member]:
-        """The other nodes that take part now, each with the worker that we ask there."""
+        """Return the worker to contact for cached files on each of the job's other nodes, by node name."""
         try:
             own_directory(self._list.parent)
             members = msgspec.json.decode(self._list.read_bytes(), type=list[Member])
@@ -109,73 +109,73 @@ class Peers:
         return {m.node: m for m in peer_connection.spread(members, here.worker) if m.node != here.node}
 
     def get(self, member: Member, name: str) -> tuple[BinaryIO, str] | None:
-        """Fetch a file to our disk; None: it is not there, or does not come as it was."""
-        answer = self._ask(member, {"get": name})
-        if not answer.get("digest"):
+        """Copy a file from a peer into the local cache. Return None if the peer lacks it or the transfer fails."""
+        reply = self._request(member, {"get": name})
+        if not reply.get("digest"):
             return None
-        sock, size = self._sockets()[member.address], answer["size"]
+        sock, size = self._sockets()[member.address], reply["size"]
         try:
-            return self._disk.add([name], functools.partial(_receive, sock, size), answer["digest"])
+            return self._disk.add([name], functools.partial(_receive, sock, size), reply["digest"])
         except (OSError, ReknitError, ValueError):
-            self._hang_up(member)
+            self._disconnect(member)
             return None
 
     def give(self, member: Member, names: Sequence[str], file: BinaryIO, digest: str) -> None:
-        """Let a node keep a file; if it cannot, it has none."""
+        """Send a file to a peer for caching. Failures are ignored."""
         size = os.fstat(file.fileno()).st_size
-        if self._ask(member, {"names": list(names), "digest": digest, "size": size}).get("wanted"):
+        if self._request(member, {"names": list(names), "digest": digest, "size": size}).get("wanted"):
             try:
                 self._sockets()[member.address].sendfile(file)
             except OSError:
-                self._hang_up(member)
+                self._disconnect(member)
             file.seek(0)
 
-    def _ask(self, member: Member, message: dict[str, Any]) -> dict[str, Any]:
-        """Ask a member; what it answers is empty if it cannot be reached."""
-        if self._away.get(member.address, 0.0) > time.monotonic():
+    def _request(self, member: Member, message: dict[str, Any]) -> dict[str, Any]:
+        """Send a request to a peer and return the reply, which is empty if the peer is unreachable."""
+        if self._retry_at.get(member.address, 0.0) > time.monotonic():
             return {}
-        for _ in range(2):  # it closes what was not used for a while
+        for _ in range(2):  # Retry once, because the peer closes idle connections.
             sockets = self._sockets()
             known = member.address in sockets
             try:
-                sock = sockets[member.address] if known else self._dial(member)
+                sock = sockets[member.address] if known else self._connect(member)
                 sockets[member.address] = sock
                 peer_connection.send(sock, message)
                 return peer_connection.receive(sock, 4096)
             except (OSError, ReknitError):
-                self._hang_up(member)
+                self._disconnect(member)
                 if not known:
                     break
-        self._away[member.address] = time.monotonic() + _AWAY
+        self._retry_at[member.address] = time.monotonic() + _RETRY_AFTER
         return {}
 
-    def _dial(self, member: Member) -> socket.socket:
+    def _connect(self, member: Member) -> socket.socket:
         here = self._context
         greeting = Hello(here.job, _PURPOSE, _ANY_WORLD, here.worker, here.incarnation, member.worker)
         return peer_connection.connect(
-            member, greeting, here.secret, given_up=lambda: False, made=lambda _sock: None, tls=MutualTls.of(here)
+            member, greeting, here.secret, cancelled=lambda: False, made=lambda _sock: None, tls=MutualTls.of(here)
         )
 
-    def _hang_up(self, member: Member) -> None:
+    def _disconnect(self, member: Member) -> None:
         sock = self._sockets().pop(member.address, None)
         if sock is not None:
             sock.close()
 
     def _sockets(self) -> dict[str, socket.socket]:
-        mine = self._mine.__dict__
-        if mine.get("pid") != os.getpid():  # a process that was forked has those of the one before
-            mine |= {"pid": os.getpid(), "sockets": {}}
-        sockets: dict[str, socket.socket] = mine["sockets"]
+        local_state = self._local.__dict__
+        if local_state.get("pid") != os.getpid():  # A forked process must not use its parent's connections.
+            local_state |= {"pid": os.getpid(), "sockets": {}}
+        sockets: dict[str, socket.socket] = local_state["sockets"]
         return sockets
 
 
 def _receive(sock: socket.socket, size: int, file: BinaryIO) -> None:
-    room = memoryview(bytearray(min(size, peer_connection.SLICE)))
+    buffer = memoryview(bytearray(min(size, peer_connection.SLICE)))
     while size:
-        piece = room[:size]
-        peer_connection.receive_into(sock, piece)
-        file.write(piece)
-        size -= len(piece)
+        chunk = buffer[:size]
+        peer_connection.receive_into(sock, chunk)
+        file.write(chunk)
+        size -= len(chunk)
 
 
 def _list_of(context: WorkerContext) -> Path:

@@ -126,14 +126,14 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
 
 @torch.no_grad()
 def broadcast_(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> torch.Tensor:
-    """Overwrite a tensor with the one of ``root_rank``, and return it."""
+    """Broadcast a tensor from ``root_rank`` to all ranks in place, and return it."""
     buffer = tensor.contiguous()
     dist.broadcast(buffer, root_rank)
     return tensor.copy_(buffer)
 
 
 def broadcast(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> torch.Tensor:
-    """Return the tensor of ``root_rank``. That rank receives the average of the gradients."""
+    """Return a copy of the tensor from ``root_rank``. In the backward pass, that rank gets the mean gradient."""
     return _differentiable(
         tensor,
         lambda value: broadcast_(value.clone(), root_rank),
@@ -147,28 +147,28 @@ def barrier() -> None:
 
 
 def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
-    """Return the picklable object of ``root_rank``."""
+    """Broadcast a picklable object from ``root_rank`` to all ranks, and return it."""
     objects = [obj]
     dist.broadcast_object_list(objects, root_rank)
     return objects[0]
 
 
 def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
-    """Return the picklable objects of all ranks, in rank order."""
+    """Gather a picklable object from every rank, and return the objects in rank order."""
     objects = [None] * size()
     dist.all_gather_object(objects, obj)
     return objects
 
 
 def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: int) -> None:
-    """Overwrite the tensors of a ``state_dict()``, ``named_parameters()`` or list with the ones of ``root_rank``."""
+    """Broadcast the tensors of a ``state_dict()``, ``named_parameters()`` or list from ``root_rank`` in place."""
     items: Iterable[Any] = sorted(params.items()) if isinstance(params, Mapping) else params
     for item in items:
         broadcast_(item[1] if isinstance(item, tuple) else item, root_rank)
 
 
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, model: object = None) -> None:
-    """Overwrite the state and the hyperparameters of an optimizer with the ones of ``root_rank``."""
+    """Broadcast the state and hyperparameters of an optimizer from ``root_rank`` to all ranks."""
     stream = io.BytesIO()
     if rank() == root_rank:
         torch.save(optimizer.state_dict(), stream)

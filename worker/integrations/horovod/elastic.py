@@ -24,9 +24,10 @@ __all__ = ["ElasticSampler", "TorchState", "run"]
 
 
 class TorchState:
-    """Training state that returns to its latest commit after a failure. Each argument becomes an attribute.
+    """Training state that is rolled back to its latest commit after a failure, like Horovod's ``TorchState``.
 
-    The arguments can be anything that ``reknit.State`` accepts. Attributes that are added later are not saved.
+    Each argument becomes an attribute, and can be anything that ``reknit.State`` accepts. Attributes that are added
+    later are not saved.
     """
 
     def __init__(self, model: Any = None, optimizer: Any = None, **kwargs: Any) -> None:
@@ -41,31 +42,34 @@ class TorchState:
         self._copy(self._state, self)
 
     def register_reset_callbacks(self, callbacks: Iterable[Callable[[], object]]) -> None:
-        """Register functions to call after a resume at another world size."""
+        """Register functions to call after resuming with a different world size."""
         self._reset_callbacks.extend(callbacks)
 
     def commit(self) -> None:
-        """Take a snapshot. All ranks must call this method. It has no effect outside of an elastic function."""
+        """Save the training state to memory, so that training can resume from this point after a failure.
+
+        All ranks must call this method. It has no effect outside a function decorated with ``hvd.elastic.run``.
+        """
         if self._commits is not None:
             self._copy(self, self._state)
             next(self._commits)
 
     def save(self) -> None:
-        """Take a snapshot, as :meth:`commit` does."""
+        """Save the training state to memory. This is an alias of :meth:`commit`."""
         self.commit()
 
     def check_host_updates(self) -> None:
-        """Do nothing. A planned change of the world size takes effect at the next :meth:`commit`."""
+        """Do nothing; provided for compatibility with Horovod. Host changes take effect at the next :meth:`commit`."""
 
     def restore(self) -> None:
-        """Raise an error, because snapshots are restored only after a restart."""
+        """Raise ``UsageError``. Unlike Horovod, reknit restores the committed state only after a restart."""
         raise UsageError(
             "TorchState.restore() is not supported, because reknit restores a commit only after a restart",
             hint="to undo steps, keep a copy of state_dict() and load it",
         )
 
     def reset(self) -> None:
-        """Do nothing. A subclass can override this method, which runs before the reset callbacks."""
+        """Hook that subclasses can override to react to a new world size. It runs before the reset callbacks."""
 
     def sync(self) -> None:
         """Overwrite the state of all ranks with the state of rank 0."""
@@ -151,7 +155,7 @@ class ElasticSampler(Sampler[int]):
         self.set_epoch(0)
 
     def set_epoch(self, epoch: int) -> None:
-        """Start an epoch, in which no sample has been processed."""
+        """Set the sampler's epoch, and mark all samples as unprocessed."""
         self.load_state_dict({"epoch": epoch, "processed_num": 0})
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:  # noqa: ARG002
@@ -163,7 +167,7 @@ class ElasticSampler(Sampler[int]):
         return {"epoch": self.epoch, "processed_num": self.processed_num}
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """Continue at a saved position."""
+        """Restore the sampler's epoch and its number of processed samples."""
         self.epoch: int = state_dict["epoch"]
         self.processed_num: int = state_dict["processed_num"]
         self.reset()

@@ -57,21 +57,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.set_backward_passes_per_step(backward_passes_per_step)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Record the number of backward passes per step. It does not affect the result."""
+        """Set ``backward_passes_per_step``. The value is kept for compatibility with Horovod and has no effect."""
         if passes < 1:
             raise ValueError(f"backward_passes_per_step must be positive, not {passes}")
         self.backward_passes_per_step = passes
 
     @torch.no_grad()
     def synchronize(self) -> None:
-        """Reduce the gradients now. A parameter without a gradient contributes zeros."""
+        """All-reduce the gradients across ranks. A parameter without a gradient contributes zeros."""
         if size() > 1:
             for bucket in self._buckets():
                 self._reduce(bucket)
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Make :meth:`step` use the gradients as they are, after a call of :meth:`synchronize`."""
+        """Context manager in which :meth:`step` skips the all-reduce. Use it after calling :meth:`synchronize`."""
         self._skips_synchronize = True
         try:
             yield

@@ -1,1 +1,1 @@
-"""Lightning's Trainer in a ring. Users reach it as `reknit.lightning`; nothing else may import it."""
+"""The implementation of `reknit.lightning`, Lightning's Trainer for ring mode. Import it only through that module."""

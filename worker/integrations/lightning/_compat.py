@@ -56,7 +56,7 @@ def check_version() -> None:
             method = getattr(owner, name, None)
             if method is None or not parameters <= set(inspect.signature(method).parameters):
                 raise UnsupportedInRingMode(
-                    f"reknit does not know the loops of lightning {lightning.__version__}",
+                    f"ring mode does not support lightning {lightning.__version__}: its training loop has changed",
                     hint="pip install 'lightning>=2.6,<2.7'",
                 )
 
@@ -65,7 +65,7 @@ def check_version() -> None:
 
 
 def call_hook(trainer: Any, name: str, *args: Any) -> Any:
-    """Call a hook of all callbacks and then of the module, and return the module's result."""
+    """Call a Lightning hook on all callbacks and then on the LightningModule, and return the module's result."""
     call._call_callback_hooks(trainer, name, *args)
     return call._call_lightning_module_hook(trainer, name, *args)
 
@@ -105,7 +105,7 @@ def training_step(loop: Any, batch: Any, batch_index: int) -> Any:
 
 
 def zero_grad(loop: Any, optimizer: Any, batch_index: int) -> None:
-    """Reset the gradients, with the hooks that belong to it."""
+    """Reset the gradients, and call the related hooks."""
     loop.automatic_optimization._on_before_zero_grad(optimizer)
     loop.automatic_optimization._optimizer_zero_grad(batch_index, optimizer)
 
@@ -180,6 +180,6 @@ def metric_reductions(metric: Any) -> dict[str, Any]:
 
 
 def mark_updated(metric: Any) -> None:
-    """Tell a metric that its states have changed, so that it computes its value again."""
+    """Mark a torchmetrics metric as updated, which invalidates its cached result."""
     metric._computed = None
     metric._update_count = max(1, metric.update_count)

@@ -1,4 +1,4 @@
-"""`CSVLogger`'s file has one writer after another; Lightning's own begins by deleting what is there."""
+"""Makes `CSVLogger` append to its file, which Lightning would otherwise delete whenever the main process changes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from lightning.pytorch.loggers.csv_logs import CSVLogger, ExperimentWriter
 from . import _compat
 
 
-class _Appending(ExperimentWriter):  # type: ignore[misc]
+class _AppendingWriter(ExperimentWriter):  # type: ignore[misc]
     def _check_log_dir_exists(self) -> None:
-        """What is there is this run's, or is removed by `begin_run`."""
+        """Override Lightning's check that would delete an existing metrics file, so that rows are appended to it."""
 
     def save(self) -> None:
         if self.metrics and _compat.file_system(self).isfile(
             self.metrics_file_path
-        ):  # another worker may have added columns
+        ):  # Another worker may have added columns.
             with _compat.file_system(self).open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
         super().save()
@@ -29,14 +29,14 @@ class _Appending(ExperimentWriter):  # type: ignore[misc]
 
 
 def keep_rows(loggers: Iterable[Any]) -> None:
-    """Have each `CSVLogger` add to its file."""
+    """Make each `CSVLogger` append to its metrics file instead of replacing it."""
     for logger in loggers:
         if isinstance(logger, CSVLogger) and _compat.csv_writer(logger) is None:
-            _compat.set_csv_writer(logger, _Appending(logger.log_dir))
+            _compat.set_csv_writer(logger, _AppendingWriter(logger.log_dir))
 
 
 def begin_run(loggers: Iterable[Any]) -> None:
-    """Before step 0, rows are those of another run with the same `version`: they go, as with Lightning alone."""
+    """Before step 0, delete the metrics of an earlier run with the same `version`, as Lightning normally does."""
     for logger in loggers:
-        if isinstance(logger, CSVLogger) and isinstance(writer := _compat.csv_writer(logger), _Appending):
+        if isinstance(logger, CSVLogger) and isinstance(writer := _compat.csv_writer(logger), _AppendingWriter):
             writer.remove()

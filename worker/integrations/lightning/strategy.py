@@ -1,4 +1,4 @@
-"""Who writes, and which files there are, as Lightning asks its strategy."""
+"""The Lightning strategy for ring mode. It decides which worker writes files, and tracks the checkpoint files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from torchmetrics.utilities import prints
 
 from reknit.config.child_process_env import WORKER
-from reknit.worker.integrations.lead_saves import LeadSaves
+from reknit.worker.integrations.coordinated_saves import CoordinatedSaves
 
 
 def reset_cached_ranks() -> None:
@@ -26,48 +26,48 @@ def reset_cached_ranks() -> None:
 
 
 class RingStrategy(SingleDeviceStrategy):  # type: ignore[misc]
-    """One device a worker; what processes would do together the ring does.
+    """A single-device Lightning strategy for ring workers. The ring performs all communication between workers.
 
     Attributes:
-        files: checkpoints that lie where callbacks put theirs, as all workers know them. On the disk there may be more:
-            the lead writes while another one still comes to that place.
+        files: The checkpoint paths that all workers agree on. The disk may hold more, because the main process can
+            write a checkpoint before the other workers reach that point.
     """
 
-    lead: bool  # this worker writes files and logs
+    is_main: bool  # Whether this worker writes files and logs.
     files: set[str]
-    saves = LeadSaves()  # The Trainer replaces this default when it joins the ring.
+    saves = CoordinatedSaves()  # The Trainer replaces this default when it joins the ring.
 
     @classmethod
     def take(cls, strategy: SingleDeviceStrategy) -> RingStrategy:
-        """Make this one of a strategy that Lightning has chosen."""
+        """Convert, in place, the single-device strategy that Lightning selected into a `RingStrategy`."""
         strategy.__class__ = cls
-        strategy.lead, strategy.files = True, set()
+        strategy.is_main, strategy.files = True, set()
         return strategy  # type: ignore[no-any-return]
 
-    def be_lead(self, *, lead: bool) -> None:
-        """Write, or leave it to another worker."""
-        self.lead = lead
-        rank_zero_only.rank = int(not lead)
+    def set_main_process(self, *, is_main: bool) -> None:
+        """Set whether this worker is the main process, which writes logs and checkpoints."""
+        self.is_main = is_main
+        rank_zero_only.rank = int(not is_main)
 
     @property
     def is_global_zero(self) -> bool:
-        """See `Strategy`."""
-        return self.lead
+        """Whether this worker is the main process."""
+        return self.is_main
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """See `Strategy`."""
+        """Write a checkpoint from the main process. If that process dies first, its successor writes it."""
         self.files.add(os.fspath(filepath))
         write = functools.partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
-        self.saves.save(write, lead=self.lead)
+        self.saves.save(write, is_main=self.is_main)
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        """See `Strategy`."""
+        """Delete a checkpoint file, and remove it from the set of known files."""
         self.files.discard(os.fspath(filepath))
         super().remove_checkpoint(filepath)
 
-    def look_at(self, callback: ModelCheckpoint) -> None:
-        """Have a callback ask us whether a file is there; by that it chooses names."""
-        folder = os.fspath(callback.dirpath or "")
-        if os.path.isdir(folder):  # noqa: PTH112 - names as the callback has them
-            self.files |= {os.path.join(folder, name) for name in os.listdir(folder)}  # noqa: PTH118, PTH208
+    def track_files_of(self, callback: ModelCheckpoint) -> None:
+        """Make a `ModelCheckpoint` look up existing files in memory, so that all workers choose the same names."""
+        directory = os.fspath(callback.dirpath or "")
+        if os.path.isdir(directory):  # noqa: PTH112 - The paths must match the callback's strings.
+            self.files |= {os.path.join(directory, name) for name in os.listdir(directory)}  # noqa: PTH118, PTH208
         callback.file_exists = lambda filepath, _: os.fspath(filepath) in self.files

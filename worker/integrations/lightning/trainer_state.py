@@ -1,4 +1,4 @@
-"""Callbacks and logged values of a Trainer of Lightning's, as something that `ring.track` takes."""
+"""Wraps the callback states and logged values of a Lightning Trainer in an object that `ring.track` accepts."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _META = ("prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx")
 
 
 class Progress:
-    """What a worker must know of the library's own to go on in another one's place; counters follow from the step."""
+    """The Lightning Trainer state that a joining or resumed worker needs. Counters are derived from the step."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
 
     def state_dict(self) -> dict[str, Any]:
-        """See `ring.track`."""
+        """Return the state of the callbacks and data module, the logged metrics, and the known checkpoint files."""
         trainer = self._trainer
         callbacks = {callback.state_key: callback.state_dict() for callback in trainer.callbacks}
         return {
@@ -39,7 +39,7 @@ class Progress:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """See `ring.track`."""
+        """Restore the Trainer state that `state_dict` returned."""
         trainer = self._trainer
         for callback in trainer.callbacks:
             if callback.state_key in state["callbacks"]:
@@ -55,32 +55,32 @@ class Progress:
         module = trainer.lightning_module
         with _compat.in_hook(module, "training_step"):
             for key in state["epoch"]:
-                name, said = json.loads(key)
-                # the module's own: a state that was taken in the middle of a step comes while `LoggedValues` stands in
-                type(module).log(module, name, torch.tensor(0.0, device=device), batch_size=0, **said)
+                name, log_options = json.loads(key)
+                # Call the class's method, because `LoggedValues` may have replaced `log` on the instance.
+                type(module).log(module, name, torch.tensor(0.0, device=device), batch_size=0, **log_options)
                 found[key] = results[f"training_step.{name}"]
-        for key, kept in found.items():
+        for key, result in found.items():
             value, size = state["epoch"][key]
-            kept.value = torch.tensor(value, dtype=kept.value.dtype, device=device)
+            result.value = torch.tensor(value, dtype=result.value.dtype, device=device)
             if size:
-                kept.cumulated_batch_size = torch.tensor(size, device=device)
+                result.cumulated_batch_size = torch.tensor(size, device=device)
 
     def _epoch_so_far(self) -> dict[str, tuple[float, int]]:
-        """Means and sums that `training_step` has logged in this epoch."""
+        """Return the running means and sums that `training_step` has logged in this epoch."""
         found = {}
-        for kept in _compat.training_results(self._trainer).values():
-            if kept.is_tensor and not kept.has_reset and kept.meta.on_epoch and kept.meta.fx == "training_step":
-                how = "sum" if kept.meta.is_sum_reduction else "mean"
-                said = {name: getattr(kept.meta, name) for name in _META} | {"reduce_fx": how}
-                said["rank_zero_only"] = kept.meta.sync.rank_zero_only
-                size = int(kept.cumulated_batch_size) if how == "mean" else 0
-                found[json.dumps([kept.meta.name, said])] = float(kept.value), size
+        for result in _compat.training_results(self._trainer).values():
+            if result.is_tensor and not result.has_reset and result.meta.on_epoch and result.meta.fx == "training_step":
+                reduction = "sum" if result.meta.is_sum_reduction else "mean"
+                log_options = {name: getattr(result.meta, name) for name in _META} | {"reduce_fx": reduction}
+                log_options["rank_zero_only"] = result.meta.sync.rank_zero_only
+                size = int(result.cumulated_batch_size) if reduction == "mean" else 0
+                found[json.dumps([result.meta.name, log_options])] = float(result.value), size
         return found
 
 
-def saved_names(tracked: Tracked, one: Any) -> list[str]:
+def saved_names(tracked: Tracked, obj: Any) -> list[str]:
     """Return the keys under which a callback, a data module or the LightningModule saves its attributes."""
-    if not isinstance(one, torch.nn.Module):
-        return state_keys(one.state_dict())
-    has_extra_state = type(one).get_extra_state is not torch.nn.Module.get_extra_state
-    return [*tracked.settings.changed().get("model", ()), *state_keys(one.get_extra_state() if has_extra_state else {})]
+    if not isinstance(obj, torch.nn.Module):
+        return state_keys(obj.state_dict())
+    has_extra_state = type(obj).get_extra_state is not torch.nn.Module.get_extra_state
+    return [*tracked.settings.changed().get("model", ()), *state_keys(obj.get_extra_state() if has_extra_state else {})]

@@ -1,1 +1,4 @@
-"""`transformers.Trainer` in a ring. Users reach it as `reknit.transformers`; nothing else may import it."""
+"""The implementation of `reknit.transformers`, the Hugging Face Trainer for ring mode.
+
+Import it through that module.
+"""

@@ -48,7 +48,7 @@ def check_version() -> None:
         method = getattr(transformers.Trainer, name, None)
         if method is None or not parameters <= set(inspect.signature(method).parameters):
             raise UnsupportedInRingMode(
-                f"reknit does not know the Trainer of transformers {transformers.__version__}",
+                f"ring mode does not support transformers {transformers.__version__}: its Trainer has changed",
                 hint="pip install 'transformers>=5.27,<5.28'",
             )
 
@@ -65,7 +65,7 @@ def steps_since_log(trainer: Any) -> int:
 
 
 def log_save_evaluate(trainer: Any, **arguments: Any) -> None:
-    """Log, save and evaluate, as far as the callbacks have requested it."""
+    """Run the Trainer's logging, evaluation and checkpointing, if its callbacks have requested them."""
     trainer._maybe_log_save_evaluate(running_loss(trainer), **arguments)
 
 
@@ -99,5 +99,5 @@ def output_dir(trainer: Any, trial: Any) -> str:
 
 
 def enable_optimizer_step(accelerator: Any) -> None:
-    """Make Accelerate's optimizer wrapper step, instead of waiting for further micro-batches."""
+    """Set Accelerate's ``sync_gradients`` flag, so that the next ``optimizer.step()`` is not skipped."""
     accelerator.gradient_state._set_sync_gradients(True)

@@ -1,4 +1,4 @@
-"""The loss of an evaluation set, measured by all workers together where nobody asks for the predictions."""
+"""Distributes the Trainer's evaluation over all workers when only the loss is needed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from transformers.trainer_utils import EvalLoopOutput, has_length
 
 
 def is_shared(trainer: Any, loader: Any, *, loss_only: bool | None) -> bool:
-    """True if a mean is all that is wanted: metrics of the user's need all predictions in one place."""
+    """Return whether an evaluation can be distributed. Custom metrics need all predictions in one process."""
     args, batches = trainer.args, loader.batch_sampler
     only = args.prediction_loss_only if loss_only is None else loss_only
     in_order = type(batches) is BatchSampler and isinstance(batches.sampler, SequentialSampler)
@@ -18,7 +18,7 @@ def is_shared(trainer: Any, loader: Any, *, loss_only: bool | None) -> bool:
 
 
 def loss_of(trainer: Any, loader: Any, *, ignore_keys: list[str] | None, prefix: str) -> EvalLoopOutput:
-    """What `Trainer.evaluation_loop` returns for a set whose loss is wanted."""
+    """Compute the mean evaluation loss across all workers, in the format of `Trainer.evaluation_loop`."""
     model, handler = trainer.model_wrapped, trainer.callback_handler
     model.eval()
     if callable(getattr(trainer.optimizer, "eval", None)):

@@ -1,4 +1,4 @@
-"""Counters, logs and callbacks of a Trainer, as something that `ring.track` takes."""
+"""Wraps the counters, logs and callback states of a transformers Trainer in an object that `ring.track` accepts."""
 
 from __future__ import annotations
 
@@ -32,59 +32,60 @@ _STATE = (
 
 
 class Progress:
-    """What a worker must know of the library's own to go on in another one's place."""
+    """The transformers Trainer state that a joining or resumed worker needs, apart from the model and optimizer."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
 
     def state_dict(self) -> dict[str, Any]:
-        """See `ring.track`."""
+        """Return the Trainer's counters, log history, control flags and callback states."""
         trainer = self._trainer
         return {
             "trainer": {name: getattr(trainer, name) for name in _TRAINER},
             "loss": float(_compat.running_loss(trainer)),
             "state": {name: getattr(trainer.state, name) for name in _STATE},
-            "exported": [one.state()["attributes"] for one in self._exported()],
-            "stateful": {name: one.state_dict() for name, one in self._stateful().items()},
+            "exported": [item.state()["attributes"] for item in self._exported()],
+            "stateful": {name: item.state_dict() for name, item in self._stateful().items()},
             "control": dict(vars(trainer.control)),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """See `ring.track`."""
+        """Restore the Trainer state that `state_dict` returned."""
         trainer = self._trainer
         vars(trainer).update(state["trainer"])
         _compat.running_loss(trainer).fill_(state["loss"])
         vars(trainer.state).update(state["state"])
-        for one, attributes in zip(self._exported(), state["exported"], strict=True):
+        for item, attributes in zip(self._exported(), state["exported"], strict=True):
             for name, value in attributes.items():  # As ``ExportableState.from_state`` does.
-                setattr(one, name, value)
+                setattr(item, name, value)
         stateful = self._stateful()
         saved = state.get("stateful", {})  # Checkpoints of earlier versions lack the key.
         warn_not_restored(saved.keys() - stateful.keys())
-        for name, one in stateful.items():
+        for name, item in stateful.items():
             if name in saved:
-                one.load_state_dict(saved[name])
+                item.load_state_dict(saved[name])
         vars(trainer.control).update(state["control"])
 
     def _stateful(self) -> dict[str, Stateful]:
-        """Return the objects that save tensors or other values which the JSON of ``ExportableState`` cannot hold."""
+        """Return, by name, the Trainer and callbacks that implement ``state_dict`` and ``load_state_dict``."""
         objects = {"trainer": self._trainer, **named_callbacks(self._trainer.callback_handler.callbacks)}
-        return {name: one for name, one in objects.items() if isinstance(one, Stateful)}
+        return {name: item for name, item in objects.items() if isinstance(item, Stateful)}
 
     def _exported(self) -> list[ExportableState]:
-        return [one for one in self._trainer.callback_handler.callbacks if isinstance(one, ExportableState)]
+        return [item for item in self._trainer.callback_handler.callbacks if isinstance(item, ExportableState)]
 
 
-def saved_names(one: Any) -> list[str]:
+def saved_names(item: Any) -> list[str]:
     """Return the keys under which a callback or a Trainer saves its state."""
-    exported = one.state()["attributes"] if isinstance(one, ExportableState) else ()
-    return [*exported, *(state_keys(one.state_dict()) if isinstance(one, Stateful) else ())]
+    exported = item.state()["attributes"] if isinstance(item, ExportableState) else ()
+    return [*exported, *(state_keys(item.state_dict()) if isinstance(item, Stateful) else ())]
 
 
-def newest_checkpoint(folder: str | None) -> str | None:
-    """The newest one that the Trainer has written to its end: what it writes last can be read."""
+def latest_checkpoint(directory: str | None) -> str | None:
+    """Return the path of the latest complete Trainer checkpoint, which has a readable `trainer_state.json`, or None."""
     found = {
-        int(one.name.rpartition("-")[2]): one for one in Path(folder or ".").glob(f"{PREFIX_CHECKPOINT_DIR}-[0-9]*")
+        int(item.name.rpartition("-")[2]): item
+        for item in Path(directory or ".").glob(f"{PREFIX_CHECKPOINT_DIR}-[0-9]*")
     }
     for _, checkpoint in sorted(found.items(), reverse=True):
         with suppress(OSError, ValueError):

@@ -25,8 +25,8 @@ import numpy.typing as npt
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import remove_directory, tidy
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.latest import candidates, newest
-from reknit.checkpoint.local_cache import list_checkpoints, note_uploaded
+from reknit.checkpoint.latest import candidates, read_latest
+from reknit.checkpoint.local_cache import list_checkpoints, mark_uploaded
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     MANIFEST,
@@ -37,7 +37,7 @@ from reknit.checkpoint.manifest import (
     run_of,
     verify,
 )
-from reknit.checkpoint.object_store import folder_at
+from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.restore import read_index
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry, Layout, chunk_count
@@ -54,11 +54,11 @@ from .items import Items, local
 from .memory import Written
 from .snapshot_format import LOOPS, Description, Part
 
-_CHUNKS_PER_PART = 4  # At least, so that padding adds little to a small state.
+_CHUNKS_PER_PART = 4  # A minimum, which keeps the padding small for a small state.
 
 
 class _Parts(msgspec.Struct, frozen=True):
-    """Where the parts are in the flat bytes. It is stored in the checkpoint's index."""
+    """The offset of each rank's data within a checkpoint. It is stored in the checkpoint's index."""
 
     parts: list[Part]
     offsets: list[int]
@@ -71,8 +71,8 @@ class _Pending:
     checkpoint: str
     part: Part
     finite: bool
-    missing: int  # Files of this rank.
-    began: float = dataclasses.field(default_factory=time.monotonic)
+    missing: int  # The number of files that this rank still has to write.
+    start_time: float = dataclasses.field(default_factory=time.monotonic)
     files: list[StoredFile] = dataclasses.field(default_factory=list)
     error: str = ""
 
@@ -96,13 +96,13 @@ class Checkpoints:
 
     @property
     def has_pending(self) -> bool:
-        """Whether a checkpoint has been started and not finished. It is the same on all ranks."""
+        """Whether a checkpoint has been started but not yet committed. The value is the same on all ranks."""
         return self._pending is not None
 
     def latest(self) -> Manifest | None:
         """Return the manifest of the latest checkpoint that this run may resume from, without reading its files."""
         context = self._context
-        listed = list_checkpoints(context.checkpoint_dir, context.job, patience=0.0)
+        listed = list_checkpoints(context.checkpoint_dir, context.job, timeout=0.0)
         usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
         manifest = next((item.manifest for item in usable if not item.problem), None)
         self._parent = manifest.checkpoint if manifest is not None else ""
@@ -115,7 +115,7 @@ class Checkpoints:
             CheckpointError: If all checkpoints are damaged, or the ranks do not find the same one.
         """
         context = self._context
-        source, skipped = newest(
+        source, skipped = read_latest(
             context.checkpoint_dir,
             context.job,
             _CheckpointSource,
@@ -134,7 +134,7 @@ class Checkpoints:
         return source
 
     def start(self, written: Written, items: Items) -> None:
-        """Copy this rank's part, and start to write it in the background."""
+        """Copy this rank's part of a snapshot, and start writing it to a checkpoint in the background."""
         self.finish()
         gathered = self._group.all_gather((written.part, written.description), tuple[Part, Description])
         parts = [part for part, _ in gathered]
@@ -156,7 +156,7 @@ class Checkpoints:
         self._writer.write(snapshot, self._pending.checkpoint, chunks)
 
     def is_writing(self, *, wait: bool = False) -> bool:
-        """Return whether this rank still has files to write."""
+        """Return whether this rank is still writing files for the pending checkpoint."""
         pending = self._pending
         while pending is not None and pending.missing and not pending.error:
             try:
@@ -205,7 +205,7 @@ class Checkpoints:
 
     def _commit(self, pending: _Pending, files: Sequence[StoredFile], *, finite: bool) -> None:
         context = self._context
-        root = folder_at(context.checkpoint_dir)
+        root = storage_path(context.checkpoint_dir)
         draft = draft_manifest(
             files,
             checkpoint=pending.checkpoint,
@@ -220,21 +220,21 @@ class Checkpoints:
         manifest = commit(root, draft)
         if is_address(context.checkpoint_dir):
             with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
-                note_uploaded(context.checkpoint_dir, manifest)
+                mark_uploaded(context.checkpoint_dir, manifest)
         self._parent = manifest.checkpoint
         committed = CheckpointCommitted(
             checkpoint=manifest.checkpoint,
             step=manifest.step,
             path=str(root / context.job / manifest.directory),
             bytes=manifest.bytes,
-            seconds=time.monotonic() - pending.began,
+            seconds=time.monotonic() - pending.start_time,
             parent=manifest.parent,
         )
         channel.send(self._agent, channel.CheckpointEnded(committed))
 
     def _remove_uncommitted(self, before_step: int) -> None:
-        """Remove what failed or interrupted checkpoints of this run left behind."""
-        for path in (folder_at(self._context.checkpoint_dir) / self._context.job).iterdir():
+        """Remove the leftover files of this run's failed or interrupted checkpoints."""
+        for path in (storage_path(self._context.checkpoint_dir) / self._context.job).iterdir():
             step, checkpoint = parse_directory(path.name) or (0, "")
             if run_of(checkpoint) == self._context.run and step < before_step and not (path / MANIFEST).exists():
                 tidy(path, frozenset())
@@ -242,7 +242,7 @@ class Checkpoints:
 
 
 class _CheckpointSource:
-    """Reads ranges of a checkpoint's parts from its chunk files."""
+    """Reads byte ranges of each rank's saved state from the chunk files of a checkpoint."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -268,11 +268,11 @@ class _CheckpointSource:
         return data
 
     def close(self) -> None:
-        """Do nothing, because no file stays open."""
+        """Do nothing, because checkpoint files are closed after each read."""
 
 
 def _sparse_memory(size: int) -> memoryview:
-    """Return zeroed memory of which only the pages that are written count against the machine's limit."""
+    """Return a zero-filled buffer whose pages use physical memory only once they are accessed."""
     descriptor = os.memfd_create("reknit-checkpoint")
     try:
         os.ftruncate(descriptor, size)
@@ -282,7 +282,7 @@ def _sparse_memory(size: int) -> memoryview:
 
 
 def _layout(descriptions: Sequence[Description], offsets: Sequence[int], total: int, items: Items) -> Layout:
-    """Describe rank 0's items, with whole tensors in place of shards, for ``reknit.load`` and for exports."""
+    """Build the checkpoint layout that ``reknit.load`` and exports read: rank 0's state, with shards combined."""
     shards: dict[str, dict[Any, Any]] = {stored.path: {} for stored in descriptions[0].tensors}
     for rank, description in enumerate(descriptions):
         for stored in description.tensors:
@@ -309,7 +309,7 @@ def _layout(descriptions: Sequence[Description], offsets: Sequence[int], total: 
 
 
 def _places_and_objects(items: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """Convert encoded items to the two tables that ``checkpoint/formats/state_dicts.py`` reads."""
+    """Split the serialized items of a ``State`` into a table of module tensors and a table of other objects."""
     places, objects = [], {}
     for name, (kind, coded, *_) in items.items():
         if kind == "module":

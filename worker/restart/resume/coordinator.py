@@ -27,18 +27,20 @@ from .snapshot_format import LOOPS, Copy, Part, choose, complete_snapshots
 from .verification import Comparison, verdict
 
 Locate = Callable[[], tuple[bytes, Any]]
-"""Returns the encoded position of the loops, and the plain values that belong to it."""
+"""A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
 
 _DEFAULT_CHECKPOINT_SECONDS = 300.0
 _log = log.get("state")
 
 
 class Coordinator:
-    """The part of ``State`` that runs only under ``reknit run``. All public methods are collective.
+    """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and selects one to resume from.
+
+    It is used only under ``reknit run``. All public methods except :meth:`set_looping` are collective.
 
     Args:
-        items: The declared items.
-        agent: The channel to the agent.
+        items: The objects that were passed to ``State``.
+        agent: The socket to the agent.
         snapshot_every: Steps between two snapshots; 0 selects the interval from their cost.
         ordered_reduction: Whether gradients are added in rank order.
     """
@@ -54,8 +56,8 @@ class Coordinator:
         self._intervals = schedule.Intervals(snapshot_every, attached.checkpoint_steps, seconds)
         self._memory = MemorySnapshots(self.group, agent, attached, self._context)
         self._checkpoints = Checkpoints(self.group, agent, self._context)
-        self._step = self._snapshot_step = self._checkpoint_step = self._meeting_step = self._next_meeting = 0
-        self._snapshot_at = self._checkpoint_at = self._meeting_at = time.monotonic()
+        self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = self._next_coordination = 0
+        self._snapshot_at = self._checkpoint_at = self._coordination_at = time.monotonic()
         self._snapshot_seconds = self._digest_seconds = 0.0
         self._digest_interval = 1
         self._comparison = Comparison({})
@@ -81,17 +83,17 @@ class Coordinator:
         return saved
 
     def set_looping(self, *, looping: bool) -> None:
-        """Tell the agent whether the script is in a loop, where it can answer a request to stop. Not collective."""
+        """Tell the agent whether the script is inside ``state.loop()``, where it can save before stopping."""
         with suppress(OSError):
             channel.send(self._agent, channel.Looping(looping and not self._stopped))
 
     def step_completed(self, locate: Locate, *, first: bool, resumable: bool) -> None:
-        """Count a step, and do what is due after it.
+        """Record a completed training step, and take a snapshot or checkpoint if one is due.
 
         Args:
-            locate: Describes the position of the loops.
+            locate: Returns the current position of the loops.
             first: Whether the step is the first of its loop. Its duration may differ from that of earlier steps.
-            resumable: Whether the script can return to this position. If not, a snapshot is postponed.
+            resumable: Whether the script can resume from this position. If not, a snapshot is postponed.
         """
         if self._stopped:
             return
@@ -99,11 +101,11 @@ class Coordinator:
         self._record_step()
         if self._step == self._verdict_step:
             self._report_verdict()
-        if first or self._step >= self._next_meeting:
+        if first or self._step >= self._next_coordination:
             self._meet(locate, postpone=not resumable)
 
     def loop_ended(self, locate: Locate) -> None:
-        """Write and commit a checkpoint, because an outermost loop has run to its end."""
+        """Write and commit a checkpoint after an outermost ``state.loop()`` has finished."""
         if self._stopped:
             return
         self._measure(postpone=True)
@@ -113,7 +115,7 @@ class Coordinator:
         self._finish_saving()
 
     def _checkpoint_is_newer(self, part: Part) -> bool:
-        """Return whether a checkpoint is newer than a snapshot, which can come from a node that was a spare."""
+        """Return whether the latest checkpoint is newer than an in-memory snapshot, which may be stale."""
         latest = None
         if self.group.rank == 0:
             with suppress(StoreUnreachable):
@@ -141,7 +143,7 @@ class Coordinator:
         return saved
 
     def _resume(self, saved: Saved) -> Saved:
-        self._step = self._snapshot_step = self._checkpoint_step = self._meeting_step = saved.step
+        self._step = self._snapshot_step = self._checkpoint_step = self._coordination_step = saved.step
         return saved
 
     def _record_step(self) -> None:
@@ -150,9 +152,9 @@ class Coordinator:
         expected = self._step in self._comparison.expected
         digest = None
         if due or expected:
-            began = time.monotonic()
+            start_time = time.monotonic()
             digest = self._items.weights_digest()
-            self._digest_seconds = time.monotonic() - began
+            self._digest_seconds = time.monotonic() - start_time
         if expected:
             self._comparison.add(self._step, digest)
         self._memory.record(self._step, digest)
@@ -167,7 +169,7 @@ class Coordinator:
         self.group.report(message)
 
     def _measure(self, *, postpone: bool) -> schedule.Measurements:
-        """Return the maximum of all ranks' measurements."""
+        """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
         with suppress(BlockingIOError):
             message, _ = channel.receive(self._agent, wait=False)
             assert isinstance(message, channel.StopRequested)
@@ -179,7 +181,7 @@ class Coordinator:
             postpone=postpone,
             stop_requested=self._stop is not None,
             writing=self._checkpoints.is_writing(),
-            step_seconds=(now - self._meeting_at) / max(1, self._step - self._meeting_step),
+            step_seconds=(now - self._coordination_at) / max(1, self._step - self._coordination_step),
             snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
             digest_seconds=self._digest_seconds,
             since_snapshot=now - self._snapshot_at,
@@ -206,23 +208,27 @@ class Coordinator:
             self._snapshot(locate, checkpoint=plan.checkpoint, planned=plan.stop)
         if plan.stop:
             self._wait_for_signal()
-        self._meeting_step, self._meeting_at, self._next_meeting = self._step, time.monotonic(), plan.next_meeting
+        self._coordination_step, self._coordination_at, self._next_coordination = (
+            self._step,
+            time.monotonic(),
+            plan.next_coordination,
+        )
 
     def _snapshot(self, locate: Locate, *, checkpoint: bool, planned: bool = False, loop_ended: bool = False) -> None:
-        began = time.monotonic()
+        start_time = time.monotonic()
         position, values = locate()
         header = Part(
             step=self._step,
             rank=self.group.rank,
             world_size=self.group.size,
-            seconds_since_previous=began - self._snapshot_at,
+            seconds_since_previous=start_time - self._snapshot_at,
             planned=planned,
             loop_ended=loop_ended,
         )
         leaving = self._stop is not None and self._stop.leaving
         written = self._memory.write(self._items.capture({LOOPS: values}), position, header, leaving=leaving)
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
-        self._snapshot_seconds = self._snapshot_at - began
+        self._snapshot_seconds = self._snapshot_at - start_time
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:
             self._checkpoints.start(written, self._items)

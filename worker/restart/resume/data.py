@@ -16,7 +16,7 @@ from .items import has_state_dict
 
 
 def length(iterable: object) -> int | None:
-    """Return the length of an iterable, or ``None`` if it does not know it."""
+    """Return ``len(iterable)``, or ``None`` if the iterable has no length."""
     try:
         return len(iterable) if isinstance(iterable, Sized) else None
     except (TypeError, OverflowError):  # A DataLoader over a stream has a __len__ that raises.
@@ -24,7 +24,7 @@ def length(iterable: object) -> int | None:
 
 
 def generators(iterable: object) -> list[torch.Generator]:
-    """Return the generators that a loader and its sampler draw from instead of the global one."""
+    """Return the ``torch.Generator`` objects that a ``DataLoader`` and its sampler use instead of the global RNG."""
     if not isinstance(iterable, DataLoader):
         return []
     owners = iterable, iterable.sampler, getattr(iterable.batch_sampler, "sampler", None)
@@ -54,7 +54,7 @@ def saves_position(iterable: object) -> bool:
 
 
 def is_indexed(iterable: object) -> bool:
-    """Return whether the items of an iterable do not depend on the ones before them."""
+    """Return whether an iterable supports random access, like a sequence or a loader over a map-style dataset."""
     if isinstance(iterable, DataLoader):
         return not isinstance(iterable.dataset, IterableDataset)
     return isinstance(iterable, Sequence)
@@ -102,12 +102,12 @@ def start_at(iterable: Any, index: int) -> Iterator[Any]:
 
 
 def can_redistribute(iterable: Any) -> bool:
-    """Return whether the rest of a loader's epoch can be divided among another number of ranks."""
+    """Return whether the rest of a loader's epoch can be redistributed after the world size changes."""
     return type(iterable) is DataLoader and type(iterable.sampler) is DistributedSampler and bool(iterable.batch_size)
 
 
 def samples_per_step(iterable: Any) -> int:
-    """Return the global batch size of a loader that can be redistributed, or 0."""
+    """Return the global batch size of a ``DataLoader`` with a ``DistributedSampler``, or 0 for other iterables."""
     return iterable.batch_size * iterable.sampler.num_replicas if can_redistribute(iterable) else 0
 
 
@@ -128,7 +128,7 @@ def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]
 
 
 class _Advanceable:
-    """A sampler that exposes the iterator which it gave to the loader."""
+    """A sampler wrapper that exposes its current iterator, so that batches can be skipped without loading them."""
 
     def __init__(self, sampler: Iterable[Any]) -> None:
         self._sampler = sampler

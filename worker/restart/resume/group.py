@@ -19,7 +19,7 @@ _MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also 
 
 
 class Group:
-    """All ranks, on a gloo group of their own, so that these collectives never interleave with the script's.
+    """A separate gloo process group for reknit's own collectives, so that they never interleave with the script's.
 
     Raises:
         UsageError: If there are several ranks and the script has not initialized a process group.
@@ -48,7 +48,7 @@ class Group:
         return tensor.tolist()
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
-        """Return each rank's ``value``, which must be of the type ``kind``. Values travel as msgpack, not pickle."""
+        """Return each rank's ``value``, which must be of the type ``kind``. Values are sent as msgpack, not pickle."""
         if self.size == 1:
             return [value]
         data = msgpack_codec.encode(value)

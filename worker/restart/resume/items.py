@@ -1,4 +1,4 @@
-"""Converts the items of a ``State`` to a list of tensors and a description of everything else, and back."""
+"""Serializes the objects in a ``State`` to a list of tensors plus metadata, and restores them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class TensorReader(Protocol):
     """Reads the tensors of a snapshot."""
 
     def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a new CPU tensor with the stored bytes."""
+        """Read a tensor from a snapshot into a new CPU tensor."""
 
     def shards(self, stored: StoredTensor) -> list[StoredTensor]:
         """Return the stored shards of a DTensor that this rank may need."""
@@ -57,7 +57,7 @@ def local(tensor: Any) -> torch.Tensor:
 
 @dataclasses.dataclass(slots=True)
 class Captured:
-    """The encoded items, and the live tensors that they refer to by index."""
+    """The serialized objects of a ``State``, and the live tensors that they refer to by index."""
 
     items: dict[str, Any] = dataclasses.field(default_factory=dict)
     tensors: list[torch.Tensor] = dataclasses.field(default_factory=list)
@@ -66,7 +66,7 @@ class Captured:
 
 
 class Items:
-    """The named items of a ``State``."""
+    """The objects that were passed to ``reknit.State``, by name."""
 
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = values
@@ -75,16 +75,16 @@ class Items:
         self._contained = [tensor for item in values.values() for tensor in _contained_tensors(item, 0)]
 
     def modules(self) -> dict[str, nn.Module]:
-        """Return the items that are modules."""
+        """Return the ``nn.Module`` objects in the ``State``, by name."""
         return {name: item for name, item in self.values.items() if isinstance(item, nn.Module)}
 
     def lacks_optimizer(self) -> bool:
-        """Return whether there are trainable parameters, but no item that could be or contain an optimizer."""
+        """Return whether the ``State`` has trainable parameters but no object that could be or hold an optimizer."""
         others = (item for item in self.values.values() if not isinstance(item, nn.Module))
         return any(parameter.requires_grad for parameter in self.parameters()) and not any(map(has_state_dict, others))
 
     def small_values(self) -> dict[str, Any]:
-        """Return the scalar items and the states of the generators. They are cheap to record in every iteration."""
+        """Return the scalars and RNG states in the ``State``, which are cheap enough to record in every iteration."""
         return {
             name: _generator_accessors(item)[0]() if isinstance(item, _GENERATORS) else item
             for name, item in self.values.items()
@@ -92,7 +92,7 @@ class Items:
         }
 
     def restore_small_values(self, values: Mapping[str, Any]) -> None:
-        """Undo all changes to the items that :meth:`small_values` returned."""
+        """Restore the scalars and RNG states that :meth:`small_values` returned."""
         for name, value in values.items():
             if type(value) in (bool, int, float, str):
                 self.values[name] = value
@@ -100,7 +100,7 @@ class Items:
                 _generator_accessors(self.values[name])[1](value)
 
     def parameters(self) -> list[torch.Tensor]:
-        """Return the parameters of all modules and optimizers, each once."""
+        """Return the parameters of all modules and optimizers in the ``State``, without duplicates."""
         found: list[torch.Tensor] = []
         for item in self.values.values():
             if isinstance(item, nn.Module):
@@ -110,7 +110,7 @@ class Items:
         return list({id(parameter): parameter for parameter in found}.values())
 
     def accelerator(self) -> torch.device | None:
-        """Return the device of the first parameter on an accelerator, else the current one if it is in use."""
+        """Return the accelerator that holds the parameters, else the current CUDA device if in use, else None."""
         for parameter in self.parameters():
             if parameter.device.type not in ("cpu", "meta"):
                 return parameter.device
@@ -128,7 +128,7 @@ class Items:
         return hasher.intdigest() if parameters else None
 
     def capture(self, extra: Mapping[str, Any]) -> Captured:
-        """Encode all items, and the plain values in ``extra``.
+        """Serialize all objects in the ``State``, and the plain values in ``extra``, without copying their tensors.
 
         Raises:
             StateError: If a value cannot be serialized. The message names its path.
@@ -142,7 +142,7 @@ class Items:
         return capture.finish(self.parameters())
 
     def check_saved(self, names: Collection[str]) -> None:
-        """Raise a ``StateError`` unless ``names`` includes all declared items."""
+        """Raise ``StateError`` if an object that was passed to ``State`` is missing from the saved ``names``."""
         if missing := [name for name in self._declared if name not in names]:
             raise StateError(
                 f"the saved state has no {', '.join(missing)}",
@@ -150,7 +150,7 @@ class Items:
             )
 
     def restore(self, name: str, coded: list[Any], stored: tuple[StoredTensor, ...], reader: TensorReader) -> None:
-        """Load one saved item.
+        """Load one object of the ``State`` from a snapshot or checkpoint.
 
         Raises:
             StateError: If the script has not created the object to load it into.
@@ -158,7 +158,10 @@ class Items:
         kind, value, *rest = coded
         item: Any = self.values.get(name)
         if kind not in ("value", "declared value") and item is None:
-            raise StateError(f"the saved state has the object {name}", hint="pass it to State() before the loop")
+            raise StateError(
+                f"the saved state contains {name}, but the script has not declared it",
+                hint="pass it to State() before the loop",
+            )
         # A module copies its weights to the device itself, so they need not be there twice.
         tensor = self.tensor_factory(stored, reader, on_device=kind != "module")
         if kind == "module":
@@ -178,7 +181,7 @@ class Items:
     def tensor_factory(
         self, stored: tuple[StoredTensor, ...], reader: TensorReader, *, on_device: bool = True
     ) -> Callable[[int], torch.Tensor]:
-        """Return a function that creates the tensor with an index. Tensors that were one object are one again."""
+        """Return a function that loads a saved tensor by its index. Tensors that were shared remain shared."""
         created: dict[int, torch.Tensor] = {}
         templates: dict[str, Any] = {}
         accelerator = self.accelerator()
@@ -206,7 +209,7 @@ class Items:
 
 
 class _Capture:
-    """Encodes items and collects their tensors."""
+    """Serializes the objects of a ``State`` and collects their tensors."""
 
     def __init__(self, sharded_tensors: Callable[[], Iterator[tuple[str, Any]]], contained: list[torch.Tensor]) -> None:
         self._sharded_tensors = sharded_tensors
@@ -295,7 +298,7 @@ def _shard_offset(tensor: Any) -> tuple[int, ...]:
 
 
 def _read_dtensor(entry: StoredTensor, template: Any, reader: TensorReader) -> torch.Tensor:
-    """Assemble this rank's shard from the stored shards that overlap it."""
+    """Assemble this rank's shard of a DTensor from the saved shards that overlap it."""
     if template is None:
         raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
     tensor = torch.distributed.tensor.empty(
@@ -325,7 +328,7 @@ def _read_dtensor(entry: StoredTensor, template: Any, reader: TensorReader) -> t
 
 
 def _module_extras(module: nn.Module) -> dict[str, Any]:
-    """Return what affects the next step but is not in ``state_dict()``."""
+    """Return the module state that ``state_dict()`` omits, such as gradients and ``requires_grad`` flags."""
     parameters, submodules = dict(module.named_parameters()), dict(module.named_modules())
     gradients = {name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None}
     return {
@@ -373,7 +376,7 @@ def _generator_accessors(generator: Any) -> tuple[Callable[[], Any], Callable[[A
 
 
 def _update_in_place(declared: Any, saved: Any) -> Any:
-    """Put a saved value into the mutable object that was declared, because the script may still refer to it."""
+    """Copy a saved value into the original mutable object in place, because the script may hold a reference to it."""
     if isinstance(declared, torch.Tensor):
         with torch.no_grad():
             return (declared if declared.shape == saved.shape else declared.resize_as_(saved)).copy_(saved)

@@ -25,27 +25,27 @@ from .snapshot_format import LOOPS
 
 _END = object()
 _STEPS_UNTIL_INNERMOST = 100
-"""After so many steps in a row, a loop stops recording a moment for each iteration, which takes about 0.1 ms."""
+"""Consecutive steps after which a loop stops recording the RNG state in each iteration, which takes about 0.1 ms."""
 
 _Moment = tuple[bytes, dict[str, Any]]
-"""The encoded state of the global generators, and the small items, at one point of the script."""
+"""The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""
 
 
 class Frame(msgspec.Struct, kw_only=True):
-    """The position of one loop."""
+    """The saved position of one ``state.loop()`` call."""
 
-    ordinal: int  # The number of loops that began before it in the same iteration of the enclosing loop.
+    ordinal: int  # The number of loops that started before this one in the same iteration of the enclosing loop.
     at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
     generators: list[bytes]  # The loader's own generators at that time.
-    fingerprint: int  # Of the iterable.
-    started: int = 0  # Iterations that have begun.
+    fingerprint: int  # A digest of the iterable.
+    started: int = 0  # The number of iterations that have started.
     samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
     samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
     ended: bool = False
 
 
 class Position(msgspec.Struct, frozen=True):
-    """The position of all open loops, outermost first."""
+    """The saved position of all active ``state.loop()`` calls, outermost first, with the global RNG state."""
 
     frames: list[Frame]
     random: RandomState
@@ -57,14 +57,16 @@ class _Loop:
     frame: Frame
     at_iteration: _Moment | None = None  # Before the body of the current iteration.
     inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
-    """For each loop that began in the current iteration, the moment at which it was left."""
+    """For each inner loop that started in the current iteration, the state at the time it exited."""
 
 
 class Loops:
-    """The loops of one ``State``. The constructor is collective.
+    """Tracks the nested ``state.loop()`` calls of a script, and resumes them at the saved position.
+
+    The constructor is collective.
 
     Args:
-        items: The declared items.
+        items: The objects that were passed to ``State``.
         coordinator: Takes the snapshots.
         on_resize: Called with the saved and the current world size after the state is restored, if they differ.
     """
@@ -173,7 +175,10 @@ class Loops:
         )
 
     def _create_iterator(self, loop: _Loop, depth: int) -> tuple[Iterator[Any], int | None]:
-        """Return the loop's iterator and its length. In the innermost saved loop, also restore the state."""
+        """Return the iterator and length for a ``state.loop()`` call, skipping ahead when resuming.
+
+        For the innermost saved loop, this also restores the training state.
+        """
         saved, frame, iterable = self._saved, loop.frame, loop.iterable
         if saved is None:
             return iter(iterable), data.length(iterable)
@@ -207,7 +212,7 @@ class Loops:
         return iterator, data.length(iterable)
 
     def _next(self, loop: _Loop, iterator: Iterator[Any], *, check: bool) -> Any:
-        """Return the next item. With ``check``, warn if a stream draws from a generator that training also uses."""
+        """Return the loop's next item. With ``check``, warn if producing it consumed the global RNG."""
         iterable = loop.iterable
         loads_elsewhere = isinstance(iterable, DataLoader) and iterable.num_workers
         if not check or loads_elsewhere or data.is_indexed(iterable) or data.saves_position(iterable):
@@ -264,7 +269,10 @@ class Loops:
                 self._on_resize(saved.world_size, group.size)
 
     def _restore_early(self) -> None:
-        """Restore the items that fit. The script may still add objects or parameter groups before the saved loop."""
+        """Restore the saved objects that can already be loaded, before the script reaches the saved loop position.
+
+        Errors are ignored, because the script may still add objects or parameter groups on its way there.
+        """
         assert self._saved is not None
         description = self._saved.description
         for name, coded in description.items.items():

@@ -29,7 +29,7 @@ from .snapshot_format import SHARED_FROM_BYTES, Copy, Description, Part, Snapsho
 
 
 class _Inventory(msgspec.Struct, frozen=True):
-    """What one rank tells the others about its node."""
+    """A node's name, address and in-memory snapshot copies, which the ranks exchange after a restart."""
 
     node: str
     address: str
@@ -38,7 +38,7 @@ class _Inventory(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Written:
-    """A part that has just been written. ``memory`` stays valid until the next snapshot but one."""
+    """One rank's part of a snapshot that was just written. ``memory`` is overwritten two snapshots later."""
 
     part: Part
     description: Description
@@ -46,10 +46,11 @@ class Written:
 
 
 class MemorySnapshots:
-    """The snapshots of one rank. The constructor and :meth:`write` are collective.
+    """Writes one rank's state snapshots to shared memory, and replicates them to another node.
 
-    Each rank alternates between two files. It overwrites snapshot ``n - 1`` only after every rank has written and
-    replicated snapshot ``n``, so one complete snapshot survives the loss of any rank or of any one node.
+    The constructor and :meth:`write` are collective. Each rank alternates between two files. It overwrites snapshot ``n
+    - 1`` only after every rank has written and replicated snapshot ``n``, so one complete snapshot survives the loss of
+    any rank or of any one node.
     """
 
     def __init__(self, group: Group, agent: socket.socket, attached: channel.Attached, context: WorkerContext) -> None:
@@ -66,7 +67,7 @@ class MemorySnapshots:
         ours = _Inventory(context.node, attached.address, [copy for copy in found if copy is not None])
         self._inventories: list[_Inventory] = group.all_gather(ours, _Inventory)
         self.copies = [copy for one in {one.node: one for one in self._inventories}.values() for copy in one.copies]
-        """All parts of earlier attempts that the nodes of this attempt hold."""
+        """The snapshot copies from before the restart that the current nodes hold in memory."""
         self.latest: SnapshotId | None = None
         """The snapshot that was last written or resumed from."""
         self._files: list[PartFile] = []
@@ -78,7 +79,7 @@ class MemorySnapshots:
         self._warned = False
 
     def source(self, copies: Sequence[Copy]) -> _MemorySource:
-        """Return a source for a complete snapshot, which this attempt resumes from."""
+        """Return a reader for the complete in-memory snapshot from which training resumes."""
         self.latest = copies[0].part.snapshot
         here = {
             copy.part.rank: self._inherited[copy.name]
@@ -88,12 +89,12 @@ class MemorySnapshots:
         return _MemorySource(copies, here, self._context)
 
     def write(self, captured: Captured, position: bytes, header: Part, *, leaving: bool) -> Written:
-        """Write this rank's part of a snapshot, and start to replicate it.
+        """Write this rank's part of a snapshot to shared memory, and start replicating it to another node.
 
         Args:
-            captured: The rank's items.
-            position: The rank's encoded position.
-            header: The part's header, of which the identity and the sizes are filled in here.
+            captured: The rank's serialized state.
+            position: The serialized position of the rank's loops.
+            header: The part's header. This method fills in the snapshot ID and the sizes.
             leaving: Whether this node is leaving the job, so that it must not be given replicas.
         """
         self.wait_for_replication()
@@ -132,17 +133,17 @@ class MemorySnapshots:
         return Written(part, description, memory)
 
     def record(self, step: int, digest: int | None) -> None:
-        """Add a completed step to the journal of the latest snapshot."""
+        """Record a completed step and its weights digest in the latest snapshot's file, to verify a later resume."""
         if self._files:
             self._files[0].record(step, digest)
 
     def wait_for_replication(self) -> None:
-        """Wait until the latest part is replicated."""
+        """Wait until this rank's latest snapshot has been copied to another node."""
         if self._replication is not None:
             self._replication.result()
 
     def _next_file(self) -> PartFile:
-        """Return the file to overwrite, and release the files of earlier attempts that are no longer needed."""
+        """Return the shared memory file for the next snapshot, and release obsolete files from before the restart."""
         self._count += 1
         if len(self._files) < 2:
             ours = self._inventories[self._group.rank].copies
@@ -157,13 +158,13 @@ class MemorySnapshots:
         return self._files[0]
 
     def _replica_node(self, leaving: Sequence[bool]) -> _Inventory | None:
-        """Return the next node in rank order that stays in the job."""
+        """Return the node that receives this rank's snapshot replica: the next in rank order that is not leaving."""
         gone = {one.node for one, leaves in zip(self._inventories, leaving, strict=True) if leaves}
         following = self._inventories[self._group.rank :] + self._inventories[: self._group.rank]
         return next((one for one in following if one.node not in {*gone, self._context.node}), None)
 
     def _replicate(self, peer: _Inventory, name: str, contents: tuple[bytes, memoryview]) -> None:
-        began = time.thread_time()
+        start_time = time.thread_time()
         try:
             with snapshot_transfer.connect(self._context, peer.node, peer.address) as connection:
                 snapshot_transfer.put(connection, name, contents)
@@ -171,11 +172,11 @@ class MemorySnapshots:
             if not self._warned:
                 report(f"warning: rank {self._group.rank} failed to copy its snapshot to node {peer.node}: {error}")
             self._warned = True
-        self.replication_seconds = 2 * (time.thread_time() - began)
+        self.replication_seconds = 2 * (time.thread_time() - start_time)
 
 
 class _MemorySource:
-    """Reads parts from this node's files where it has them, and from other nodes otherwise."""
+    """Reads an in-memory snapshot from this node's shared memory if possible, and from other nodes otherwise."""
 
     def __init__(self, copies: Sequence[Copy], here: dict[int, int], context: WorkerContext) -> None:
         self.parts: Sequence[Part] = [copy.part for copy in copies]

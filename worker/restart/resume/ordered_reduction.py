@@ -40,13 +40,16 @@ class _Pipeline:
 
 
 def install(name: str, model: DistributedDataParallel) -> None:
-    """Register the hook. ``name`` is the model's name in ``State``, for error messages.
+    """Register the DDP communication hook that sums gradients in rank order. ``name`` is used in error messages.
 
     Raises:
         UsageError: If the model already has a hook, or skips the reduction of unused parameters.
     """
     if model.skip_all_reduce_unused_params:
-        raise UsageError(f"{name} uses skip_all_reduce_unused_params, which ordered reduction lacks", hint=_OPT_OUT)
+        raise UsageError(
+            f"{name} uses skip_all_reduce_unused_params, which is not supported with ordered_reduction=True",
+            hint=_OPT_OUT,
+        )
     try:
         model.register_comm_hook(_Pipeline(model.process_group), ordered_all_reduce)
     except RuntimeError as error:
@@ -54,9 +57,11 @@ def install(name: str, model: DistributedDataParallel) -> None:
 
 
 def ordered_all_reduce(pipeline: _Pipeline, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
-    """Start to average a bucket, and advance the previous one. Both overlap with the rest of the backward pass.
+    """DDP communication hook that averages a gradient bucket, summing the ranks' values in rank order.
 
-    All collectives are issued from this function and never from a callback, so their order is the same on all ranks.
+    Each call starts the reduction of one bucket and advances that of the previous one, so both overlap with the
+    backward pass. All collectives are issued from this function and never from a callback, so their order is the same
+    on all ranks.
     """
     group, reductions = pipeline.group, pipeline.reductions
     if bucket.index() == 0:

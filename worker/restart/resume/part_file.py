@@ -1,7 +1,7 @@
-"""A part of a snapshot in shared memory.
+"""The shared memory file that holds one rank's part of a snapshot.
 
 The file has three regions: a header that is written last, a journal of the steps that follow the snapshot, and the
-part. A rank that is killed while it writes leaves a file without a header, and its other file stays valid.
+rank's data. A rank that is killed while it writes leaves a file without a header, and its other file stays valid.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from .snapshot_format import Copy, Part
 
 _JOURNAL = 4096
 DATA = 64 * 1024
-"""The offset of the part in the file."""
+"""The offset in bytes at which the rank's data starts in a snapshot file."""
 _NUMBER = struct.Struct("<Q")
 _PAIR = struct.Struct("<QQ")
 _MAX_DIGESTS = (DATA - _JOURNAL) // _PAIR.size - 1
 
 
 class PartFile:
-    """A file that a rank writes. Its memory is reused, because the first write to a page is several times slower."""
+    """A shared memory file for one rank's part of a snapshot. It is reused to avoid page faults."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -33,7 +33,7 @@ class PartFile:
         self._size = 0
 
     def reserve(self, size: int) -> memoryview:
-        """Invalidate the file, and return ``size`` bytes for a new part."""
+        """Invalidate the snapshot in this file, and return a writable buffer of ``size`` bytes for the next one."""
         _NUMBER.pack_into(self._map, 0, 0)
         if len(self._map) < DATA + size:
             self._map = self._grow(DATA + size + size // 8)  # Untouched pages cost nothing.
@@ -41,7 +41,7 @@ class PartFile:
         return memoryview(self._map)[DATA : DATA + size]
 
     def seal(self, part: Part) -> None:
-        """Mark the part as complete."""
+        """Write the snapshot file's header, which marks its contents as complete."""
         header = msgpack_codec.encode(part)
         self._digests = 0
         _PAIR.pack_into(self._map, _JOURNAL, part.step, 0)
@@ -56,7 +56,7 @@ class PartFile:
         _PAIR.pack_into(self._map, _JOURNAL, step, self._digests)
 
     def contents(self) -> tuple[bytes, memoryview]:
-        """Return a copy of the header and journal, and a view of the part."""
+        """Return a copy of the snapshot file's metadata and a view of its data, for replication to another node."""
         return self._map[:DATA], memoryview(self._map)[DATA : DATA + self._size]
 
     def _grow(self, size: int) -> mmap.mmap:
@@ -65,7 +65,7 @@ class PartFile:
 
 
 def inspect(descriptor: int, *, name: str, node: str, address: str) -> Copy | None:
-    """Return what a file holds, or ``None`` if it holds no complete part."""
+    """Read the metadata of a snapshot file. Returns ``None`` if the file was not completely written."""
     head = os.pread(descriptor, DATA, 0)
     (length,) = _NUMBER.unpack_from(head)
     if not length:

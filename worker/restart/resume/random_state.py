@@ -20,7 +20,7 @@ class RandomState(msgspec.Struct, frozen=True, array_like=True):
 
 
 def capture(device: torch.device | None) -> RandomState:
-    """Return the current states. ``device`` is the accelerator that the rank uses, if any."""
+    """Return the states of the global random number generators, including that of ``device`` if it is given."""
     version, words, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state()
     accelerator = torch.get_device_module(device).get_rng_state(device) if device is not None else None
@@ -33,7 +33,7 @@ def capture(device: torch.device | None) -> RandomState:
 
 
 def restore(state: RandomState, device: torch.device | None) -> None:
-    """Set the generators to the states that :func:`capture` returned."""
+    """Restore the global random number generators to the states that :func:`capture` returned."""
     version, words, gauss = state.python
     random.setstate((version, tuple(array.array("I", words)), gauss))
     keys, position, has_gauss, cached = state.numpy

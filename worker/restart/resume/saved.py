@@ -19,21 +19,21 @@ from .snapshot_format import Description, Part, StoredTensor
 
 
 class Source(Protocol):
-    """The parts of one snapshot, in memory or in a checkpoint."""
+    """The interface for reading each rank's saved data from an in-memory snapshot or a checkpoint."""
 
     parts: Sequence[Part]  # In rank order.
 
     def read(self, rank: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
-        """Return a new array with a range of a part."""
+        """Return ``size`` bytes of the data that ``rank`` saved, starting at ``offset``."""
 
     def close(self) -> None:
-        """Release connections and memory."""
+        """Release the connections and memory that were used to read the snapshot."""
 
 
 class Saved:
-    """One rank's view of a saved state, possibly of another world size.
+    """Reads one rank's state from a snapshot or checkpoint, which may have been saved at a different world size.
 
-    A rank that did not exist then takes the per-rank values of rank ``rank % saved world size``.
+    A rank that did not exist at that time takes the per-rank values of rank ``rank % saved world size``.
 
     Raises:
         StateError: If the world size differs and the state cannot be redistributed.
@@ -59,7 +59,7 @@ class Saved:
                 self._shards[stored.path][stored.global_offset, stored.shape] = stored
 
     def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a new CPU tensor with the stored bytes.
+        """Read a tensor from the snapshot or checkpoint into a new CPU tensor.
 
         Raises:
             StateError: If the bytes do not have the recorded digest.
@@ -78,7 +78,7 @@ class Saved:
         return list(self._shards[stored.path].values()) if self.resized else [stored]
 
     def close(self) -> None:
-        """Release the source."""
+        """Close the snapshot or checkpoint that was being read."""
         self._source.close()
 
     def _description(self, rank: int) -> Description:

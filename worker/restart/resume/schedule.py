@@ -1,7 +1,7 @@
-"""Decides when the ranks coordinate, take a snapshot and write a checkpoint. Pure.
+"""Pure functions that decide when the ranks communicate, take a snapshot and write a checkpoint.
 
-The ranks do not communicate after every step. They meet at agreed steps, reduce their measurements to the maximum, and
-each calls :func:`plan` with the same arguments.
+The ranks do not communicate after every step. At agreed steps, called coordination points, they reduce their
+measurements to the maximum, and each calls :func:`plan` with the same arguments.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ import dataclasses
 import math
 
 SNAPSHOT_SHARE = 0.015
-"""The share of the training time that snapshots may take. Digests and meetings have the rest of the 3 % budget."""
+"""The share of training time that snapshots may take. Digests and coordination use the rest of the 3% budget."""
 _DIGEST_SHARE = 0.003
-_MEETING_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
-_MAX_STEPS_BETWEEN_MEETINGS = 200
+_COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
+_MAX_COORDINATION_INTERVAL = 200
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Intervals:
-    """The user's settings. Zero means that a setting is not given."""
+    """The configured intervals between snapshots and between checkpoints. Zero means that an interval is not set."""
 
     snapshot_steps: int = 0
     checkpoint_steps: int = 0
@@ -27,7 +27,7 @@ class Intervals:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Measurements:
-    """What one rank brings to a meeting, or the maximum over all ranks. Flags are 0 or 1, and times are in seconds."""
+    """The timings and flags that the ranks all-reduce to decide when to save. Flags are 0 or 1; times are seconds."""
 
     step: float
     negated_step: float  # Its maximum is the smallest step of any rank.
@@ -35,32 +35,35 @@ class Measurements:
     stop_requested: float
     writing: float  # A checkpoint is being written.
     step_seconds: float
-    snapshot_seconds: float  # What a snapshot costs; 0 before the first one.
-    digest_seconds: float  # What a digest of the weights costs.
+    snapshot_seconds: float  # The duration of a snapshot; 0 before the first one.
+    digest_seconds: float  # The duration of a digest of the weights.
     since_snapshot: float
     since_checkpoint: float
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """What all ranks do at a meeting."""
+    """The ranks' joint decision after a step: whether to take a snapshot, write a checkpoint or stop."""
 
     snapshot: bool
     checkpoint: bool
     stop: bool
-    next_meeting: int  # A step.
+    next_coordination: int  # The step of the next coordination point.
     digest_interval: int
-    """Steps between two digests. All ranks digest the same steps, because each digest delays all of them."""
+    """Steps between two hashes of the weights. All ranks hash after the same steps, so that the delays overlap."""
 
 
 def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int) -> Plan:
-    """Return the plan for a meeting. The keyword arguments are the steps of the latest snapshot and checkpoint."""
+    """Decide whether the ranks take a snapshot, write a checkpoint or stop now, and when they next communicate.
+
+    ``snapshot_step`` and ``checkpoint_step`` are the steps of the latest snapshot and checkpoint.
+    """
     step = int(measured.step)
     step_seconds = max(measured.step_seconds, 1e-9)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
     if measured.postpone:
         return Plan(
-            snapshot=False, checkpoint=False, stop=False, next_meeting=step + 1, digest_interval=digest_interval
+            snapshot=False, checkpoint=False, stop=False, next_coordination=step + 1, digest_interval=digest_interval
         )
     checkpoint = _passed_multiple(step, checkpoint_step, intervals.checkpoint_steps) or (
         0 < intervals.checkpoint_seconds <= measured.since_checkpoint and not measured.writing
@@ -69,7 +72,7 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         snapshot = _passed_multiple(step, snapshot_step, intervals.snapshot_steps) or not measured.snapshot_seconds
     else:
         snapshot = measured.since_snapshot * SNAPSHOT_SHARE >= measured.snapshot_seconds
-    gap = min(max(1, int(_MEETING_SECONDS / step_seconds)), _MAX_STEPS_BETWEEN_MEETINGS)
+    gap = min(max(1, int(_COORDINATION_SECONDS / step_seconds)), _MAX_COORDINATION_INTERVAL)
     for interval in (intervals.snapshot_steps, intervals.checkpoint_steps):
         if interval:
             gap = min(gap, interval - step % interval)

@@ -15,18 +15,18 @@ import msgspec
 from reknit.checkpoint.tensor_layout import aligned
 
 SHARED_FROM_BYTES = 16 * 1024
-"""Smaller tensors are stored by every rank that has them."""
+"""Minimum size in bytes at which a tensor that is identical on several ranks is stored only once."""
 _MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
 
 LOOPS = "state.loop"
-"""The name of the item that holds the plain values of the loop position."""
+"""The reserved name under which the values that belong to the loop position are saved in a snapshot."""
 
 SnapshotId = tuple[int, int]
-"""The generation of the attempt, and the number of the snapshot within it. Later snapshots compare greater."""
+"""A snapshot's membership generation and its number within that generation. Later snapshots compare greater."""
 
 
 class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
-    """One tensor of a rank, or the rank's shard of a DTensor."""
+    """The metadata of a tensor, or of one rank's DTensor shard, in a snapshot."""
 
     path: str  # For example, `optimizer.state.0.exp_avg`.
     dtype: str
@@ -52,7 +52,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of a complete part."""
+    """The header of one rank's part of a snapshot."""
 
     step: int
     rank: int
@@ -67,7 +67,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Copy(msgspec.Struct, frozen=True, kw_only=True):
-    """A part in the memory of a node."""
+    """A copy of one rank's part of a snapshot in the memory of a node."""
 
     part: Part
     name: str
@@ -83,7 +83,7 @@ def sharing_key(tensor: StoredTensor) -> tuple[str, int, int]:
 
 
 def place_shared(keys: Sequence[Sequence[tuple[str, int, int]]]) -> tuple[dict[Any, tuple[int, int]], list[int]]:
-    """Assign each distinct large tensor to the least loaded of the ranks that have it.
+    """Assign each distinct large tensor in a snapshot to the least loaded of the ranks that have it.
 
     Args:
         keys: The :func:`sharing_key` of each large tensor, by rank.
@@ -104,7 +104,7 @@ def place_shared(keys: Sequence[Sequence[tuple[str, int, int]]]) -> tuple[dict[A
 
 
 def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
-    """Return the snapshots of which every part exists, with one copy for each rank in rank order."""
+    """Return the snapshots for which the data of every rank is available, each as a list of copies in rank order."""
     found: dict[SnapshotId, dict[int, Copy]] = collections.defaultdict(dict)
     for copy in sorted(copies, key=lambda copy: copy.last_step):  # The original has more digests than its replica.
         found[copy.part.snapshot][copy.part.rank] = copy
@@ -116,11 +116,11 @@ def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
 
 
 def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool) -> SnapshotId:
-    """Return the snapshot to resume from. This is the latest one, unless its predecessor is better.
+    """Select the snapshot to resume from: normally the latest, but in two cases the one before it.
 
-    The predecessor is better if the loop had ended, because the code after a loop may use the variables of its last
-    iteration. It is also better if no step could be verified otherwise, and repeating its steps is cheap. If the user
-    has set a ``fixed_interval`` to bound the repeated steps, only a single step counts as cheap.
+    The earlier snapshot is used if the loop had ended, because the code after a loop may use the variables of its last
+    iteration. It is also used if the resume could not be verified otherwise, and repeating its steps is cheap. If the
+    user has set a ``fixed_interval`` to bound the repeated steps, only a single step counts as cheap.
     """
     latest = complete[max(complete)]
     part = latest[0].part

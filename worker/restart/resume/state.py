@@ -37,7 +37,7 @@ class State:
         snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
         ordered_reduction: Whether to register a communication hook on each ``DistributedDataParallel`` item that adds
             gradients in rank order. Without it, a resumed run can differ by rounding.
-        on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after a resume at another world size.
+        on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
         **items: The state to save.
 
     Raises:
@@ -83,7 +83,7 @@ class State:
     def loop(self, iterable: Iterable[T]) -> Loop[T]:
         """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
 
-        The state is restored when the loop begins, not when ``State`` is created. All ranks must run the same
+        The state is restored when the loop starts, not when ``State`` is created. All ranks must run the same
         iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
         after a restart.
 
@@ -93,13 +93,13 @@ class State:
         return Loop(iterable, self._runner.run)
 
     def __getattr__(self, name: str) -> Any:
-        """Return an item."""
+        """Return the declared item with this name."""
         if name != "_runner" and name in self._runner.items.values:
             return self._runner.items.values[name]
         raise AttributeError(f"State has no item {name!r}")
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Replace or add an item."""
+        """Replace a declared item, or add a new one."""
         _check_name(name)
         self._runner.items.values[name] = value
 
@@ -111,7 +111,7 @@ class Loop(Generic[T]):
         self._iterable, self._run = iterable, run
 
     def __iter__(self) -> Iterator[T]:
-        """Begin the loop."""
+        """Start the loop, at the saved position if there is one."""
         return self._run(self._iterable)
 
     def __len__(self) -> int:
@@ -120,7 +120,7 @@ class Loop(Generic[T]):
 
 
 class _Runner:
-    """Runs loops with snapshots if there is an agent, and unchanged otherwise."""
+    """Runs ``state.loop()`` with snapshots under ``reknit run``, and as an ordinary loop otherwise."""
 
     _attached = False  # Whether any State of this process has contacted the agent.
 

@@ -10,19 +10,19 @@ from reknit.runtime.formatting import counted
 
 
 class Comparison(msgspec.Struct):
-    """The outcome on one rank so far."""
+    """Compares a rank's weights after each step that is repeated after a restart with those from before the failure."""
 
     expected: dict[int, int]  # Step -> digest of the weights, recorded before the failure.
     equal: list[int] = []
     differing: list[int] = []
 
     def add(self, step: int, digest: int | None) -> None:
-        """Compare the digest after a step for which one is expected."""
+        """Record whether the weights digest after a repeated step matches the one from before the failure."""
         (self.equal if digest == self.expected.pop(step) else self.differing).append(step)
 
 
 def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, ordered_reduction: bool) -> str:
-    """Return the message for the user, given each rank's comparison. Pure."""
+    """Return the message that tells the user whether a resume was bitwise identical, given each rank's comparison."""
     differing = [(step, rank) for rank, one in enumerate(comparisons) for step in one.differing]
     if differing:
         step, rank = min(differing)

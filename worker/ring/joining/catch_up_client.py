@@ -23,7 +23,7 @@ from reknit.worker.collective.step_agreement import Committed
 from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello, Refused
-from reknit.worker.process.cpu_priority import stand_back
+from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.tasks import Result
@@ -33,24 +33,24 @@ from .state_transfer import StateFetcher
 
 _RETRY_DELAY = 0.1
 _MAX_GAPS = 4
-"""The number of members that are asked to continue after the last result before the client starts over."""
+"""The number of workers that are asked to resume the stream of results before the client starts over."""
 _MAX_BACKOFF = 30.0
 _BACKOFF_RESET = 60.0
-"""Seconds after which a restart no longer counts for the backoff."""
+"""Seconds after which a restart of the catch-up no longer increases the backoff delay."""
 _POLL_INTERVAL = 0.05
 _log = log.get("candidate")
 
 
 class _Gap(peer_connection.Broken):
-    """This member cannot continue after the last result."""
+    """Raised when a peer cannot resume the stream of results at the step that this worker needs next."""
 
 
 class _Behind(peer_connection.Broken):
-    """Too many results wait to be applied."""
+    """Raised when a joining worker has queued too many all-reduce results that it has not applied yet."""
 
 
 class CatchUpClient:
-    """Follows a run from outside the ring, and sends `CatchUpRestarted` and `CatchUpResultReceived` to the driver.
+    """Lets a joining worker catch up, by receiving a peer's training state and later all-reduce results.
 
     Only `invalidate_state` may be called while the driver's lock is held.
 
@@ -87,7 +87,7 @@ class CatchUpClient:
     # ----------------------------------------------------------------------------------- Called from the ring thread
 
     def follow(self, members: Sequence[Member], generation: int, last_step: int | None) -> None:
-        """Start or continue to follow the run. Call this for each generation that excludes this worker.
+        """Start or continue catching up with the run. Call this for each membership that excludes this worker.
 
         Args:
             members: The members of that generation.
@@ -110,9 +110,13 @@ class CatchUpClient:
             self._fetcher.set_sources(self._members, generation)
 
     def wait_for_end(self, members: Sequence[Member], generation: int, interrupted: Callable[[], bool]) -> bool:
-        """Wait for all results before a generation that includes this worker. Returns False if some are unavailable.
+        """Wait until this joining worker has received all results from before the generation that admits it.
 
-        The source must be a member of that generation, because otherwise it cannot know where the stream ends.
+        The peer that sends the results must belong to that generation, because otherwise it cannot know which result is
+        the last one.
+
+        Returns:
+            False if some results are unavailable or the wait was interrupted.
         """
         with self._condition:
             self._ending = generation
@@ -124,7 +128,7 @@ class CatchUpClient:
             return self._ended >= generation
 
     def stop(self) -> None:
-        """Stop both threads and close all connections. `follow` can be called again afterwards."""
+        """Stop catching up, and close all connections to peers. `follow` can be called again afterwards."""
         with self._condition:
             self._running = False
             if self._streaming and self._sock is not None:  # Otherwise a leaving source would wait for a reconnect.
@@ -139,7 +143,7 @@ class CatchUpClient:
 
     @property
     def source(self) -> str:
-        """The member that is streaming results to this worker, or "" if there is none."""
+        """The ID of the peer that is streaming all-reduce results to this worker, or "" if there is none."""
         source = self._source
         return source.worker if source is not None and self._streaming else ""
 
@@ -158,7 +162,7 @@ class CatchUpClient:
     # ------------------------------------------------------------------------------------------------- Client thread
 
     def _run(self) -> None:
-        stand_back()
+        lower_thread_priority()
         failed = gaps = 0
         while (task := self._next_task(failed)) is not None:
             order, generation, ending = task
@@ -181,12 +185,17 @@ class CatchUpClient:
                 self._record_failure(order[0], error)
                 failed, self._turn = failed + 1, self._turn + 1
                 if self._state_invalid:
-                    self._restart("the state that it learned does not fit the results of its feeder")
+                    self._restart("the received state does not match the results from the catch-up source")
                 elif failed % len(order) == 0:
                     self._pause(_RETRY_DELAY)
 
     def _next_task(self, failed: int) -> tuple[list[Member], int, bool] | None:
-        """Return the members to try, the generation, and whether the stream is about to end; or None to stop."""
+        """Wait until this worker needs to request all-reduce results from a peer in order to catch up.
+
+        Returns:
+            The peers to contact in order of preference, the generation, and whether this worker has already been
+            admitted to the ring; or None if the client was stopped.
+        """
         with self._condition:
             while self._running and self._idle():
                 self._condition.wait()
@@ -212,20 +221,20 @@ class CatchUpClient:
         return not self._running
 
     def _read(self, source: Member, generation: int, *, ending: bool) -> None:
-        """Read one member's stream to its end. Raises an error if the stream breaks."""
+        """Connect to a peer and receive its all-reduce results until the stream ends. Raises an error if it breaks."""
         driver, context = self._driver, self._driver.context
         greeting = Hello(context.job, "feed", generation, driver.worker, driver.state.incarnation, source.worker)
         with peer_connection.connect(
             source,
             greeting,
             context.secret,
-            given_up=lambda: not self._running,
+            cancelled=lambda: not self._running,
             made=self._on_connected,
             tls=MutualTls.of(context),
         ) as sock:
             with self._condition:
                 if not self._is_member(source):
-                    raise peer_connection.Broken("is no member any more")
+                    raise peer_connection.Broken("is no longer a member")
                 self._source = source
             try:
                 peer_connection.send(sock, {"after": self._last_step})
@@ -234,7 +243,10 @@ class CatchUpClient:
                 if self._last_step is None and not ending:
                     self._start_over(first, chain)
                 elif self._last_step is None or first != self._last_step + 1 or chain != self._chain:
-                    raise _Gap(f"goes on with step {first} and chain {chain:016x} after our {self._last_step}")
+                    raise _Gap(
+                        f"continues at step {first} with rolling hash {chain:016x}, which does not follow step "
+                        f"{self._last_step} of this worker"
+                    )
                 self._streaming = True
                 while self._take(sock, peer_connection.receive(sock)):
                     pass
@@ -254,26 +266,26 @@ class CatchUpClient:
             self._last_step, self._chain, self._first = first - 1, chain, first
             self._limit = self._given_limit or client_backlog_limit()
             self.restarts += 1
-        _log.debug("follows the run", step=first, times=self.restarts)
+        _log.debug("catching up with the run", step=first, times=self.restarts)
         self._fetcher.cancel()
         self._driver.send(ev.CatchUpRestarted(first, chain))
         self._fetcher.fetch(first, chain)
 
     def _take(self, sock: socket.socket, message: dict[str, Any]) -> bool:
-        """Handle one message of the stream. Returns False at the regular end of the stream."""
+        """Handle one message from the peer that this worker catches up from. Return False after the last one."""
         if "result" in message:
             self._take_result(sock, message)
         elif "end" in message:
             if int(message["end"]) != self._last_step:
                 raise peer_connection.Broken(
-                    f"ends after step {message['end']}, {self._last_step} was the last that came"
+                    f"ended after step {message['end']}, but the last received step is {self._last_step}"
                 )
             with self._condition:
                 self._ended = int(message["generation"])
                 self._condition.notify_all()
             return False
         elif "cut" in message:
-            raise peer_connection.Broken(f"cut off: {message['cut']}")
+            raise peer_connection.Broken(f"the peer terminated the catch-up stream: {message['cut']}")
         return True
 
     def _take_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
@@ -283,7 +295,8 @@ class CatchUpClient:
         size = self._shape.nbytes
         if self._last_step is None or committed.step != self._last_step + 1 or int(message["bytes"]) != size:
             raise peer_connection.Broken(
-                f"{message['bytes']} bytes of result {committed.step} after {self._last_step}, not {size}"
+                f"received {message['bytes']} bytes for step {committed.step}, expected {size} bytes for the step "
+                f"after {self._last_step}"
             )
         buffer = self._driver.pool.take(self._shape)
         try:
@@ -292,7 +305,7 @@ class CatchUpClient:
                 committed.settled.chain != self._chain
                 or flat_layout.rolling_hash(self._chain, buffer) != committed.chain
             ):
-                raise peer_connection.Broken(f"result {committed.step} does not fit the result chain")
+                raise peer_connection.Broken(f"the result of step {committed.step} does not match the rolling hash")
         except BaseException:
             self._driver.pool.give(buffer)
             raise
@@ -313,13 +326,17 @@ class CatchUpClient:
             waiting = driver.state.step - max(self._first, applied)
             learning = driver.state.syncing
         if self._limit.exceeded(waiting, size):
-            doing = "the state is not here yet" if learning else "applying them is slower than the run"
-            raise _Behind(f"{waiting} results wait ({waiting * size / 1e6:.1f} MB): {doing}")
+            doing = (
+                "the state has not arrived yet"
+                if learning
+                else "this worker applies results more slowly than the run produces them"
+            )
+            raise _Behind(f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {doing}")
 
     # ------------------------------------------------------------------------------------------------ Error handling
 
     def _restart(self, why: str) -> None:
-        """Start over with a new copy of the state, with exponential backoff from the second restart on."""
+        """Restart the catch-up with a new copy of the training state, with exponential backoff if this recurs."""
         self._fetcher.cancel()
         now = time.monotonic()
         self._restart_times = [t for t in self._restart_times if t > now - _BACKOFF_RESET] + [now]
@@ -341,10 +358,10 @@ class CatchUpClient:
             self._condition.wait_for(lambda: changed(at), seconds)
 
     def invalidate_state(self) -> None:
-        """Start over, because this worker's weights are wrong. This is safe on any thread, and takes no lock."""
+        """Restart the catch-up because this worker's weights are wrong. This is thread-safe and takes no lock."""
         self._state_invalid = True
         peer_connection.shutdown(self._sock)
 
     def _record_failure(self, source: Member, error: Exception) -> None:
         self.failures = [*self.failures[-15:], f"{source.worker}: {error}"]
-        _log.debug("feed ended", feeder=source.worker, why=str(error))
+        _log.debug("catch-up stream ended", source=source.worker, reason=str(error))

@@ -28,7 +28,7 @@ from reknit.worker.collective.flat_layout import Shape
 from reknit.worker.links import peer_connection
 from reknit.worker.links.listener import Listener
 from reknit.worker.links.peer_authentication import Hello
-from reknit.worker.process.cpu_priority import stand_back
+from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import free_memory
 from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.tasks import Result
@@ -40,29 +40,29 @@ _MAX_RESULTS = 4096
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BacklogLimit:
-    """Limits the results that may wait in a queue."""
+    """Limits the number and total size of the all-reduce results that may be queued for a joining worker."""
 
     bytes: int  # The total size of the results.
     max_results: int = _MAX_RESULTS  # The number of results, however small they are.
     min_results: int = 2  # This many results are always allowed, however large they are.
 
     def exceeded(self, results: int, each: int) -> bool:
-        """Return whether this many results of `each` bytes exceed the limit."""
+        """Return whether a queue of `results` all-reduce results of `each` bytes exceeds the limit."""
         return results > self.min_results and (results > self.max_results or results * each > self.bytes)
 
 
 def server_backlog_limit() -> BacklogLimit:
-    """Return the limit of one stream: a quarter of the free memory, and at most 1 GiB."""
+    """Return the limit on results queued for one joining worker: a quarter of free memory, at most 1 GiB."""
     return BacklogLimit(min(_MAX_BYTES, free_memory() // _MEMORY_DIVISOR))
 
 
 def client_backlog_limit() -> BacklogLimit:
-    """Return the limit of a client: a quarter of the free memory, because results accumulate during the transfer."""
+    """Return the limit on results that a joining worker queues before applying them: a quarter of free memory."""
     return BacklogLimit(free_memory() // _MEMORY_DIVISOR)
 
 
 _CLOSE_TIMEOUT = 5.0
-"""Seconds in which the client of a terminated stream can still read the rest of the current result."""
+"""Seconds that a joining worker has to finish reading the current result after its stream was terminated."""
 _PREALLOCATE_INTERVAL = 0.02
 """Seconds between refills of the buffer pool."""
 _OVER = "over"
@@ -72,7 +72,7 @@ _MAX_KEPT = 64
 
 
 class CatchUpServer:
-    """Serves all catch-up streams of one member.
+    """Streams this worker's committed all-reduce results to the joining workers that catch up from it.
 
     Args:
         limit: Limits each stream's backlog. By default it depends on the free memory when the stream starts.
@@ -88,7 +88,7 @@ class CatchUpServer:
         self._preallocator: threading.Thread | None = None
 
     def arrived(self, listener: Listener) -> None:
-        """Start a stream for each catch-up connection that waits at the listener. Any thread may call this."""
+        """Accept the pending connections of joining workers, and start streaming results to each. Thread-safe."""
         while (taken := listener.take_any("feed")) is not None:
             claim, sock = taken
             stream = _Stream(self._driver, claim, sock, self._limit or server_backlog_limit())
@@ -104,7 +104,7 @@ class CatchUpServer:
                 stream.start(self._world, self._remove)
 
     def committed(self, result: Result) -> None:
-        """Queue a result, which the protocol has just stored, on all streams. This takes microseconds."""
+        """Queue a committed all-reduce result for all connected joining workers. This does not block."""
         if not self._streams:
             return
         with self._driver.lock:
@@ -112,19 +112,19 @@ class CatchUpServer:
                 stream.offer(result)
 
     def serving(self, world: WorldChanged) -> None:
-        """Start a generation. The streams of its members end after the results that are already queued."""
+        """Switch to a new membership, and end the result streams of the joining workers that it admits."""
         with self._driver.lock:
             self._world = world
             for stream in self._streams:
                 stream.end_if_member(world)
 
     def close(self) -> None:
-        """End all streams and their threads. The caller must not hold the driver's lock."""
+        """Disconnect all joining workers and stop their threads. The caller must not hold the driver's lock."""
         with self._driver.lock:
             self._closed = True
             streams, preallocator = list(self._streams), self._preallocator
             for stream in streams:
-                stream.terminate("this member leaves", at_once=True)
+                stream.terminate("this worker is leaving", at_once=True)
         for stream in streams:
             stream.join()
         if preallocator is not None:
@@ -132,19 +132,19 @@ class CatchUpServer:
 
     @property
     def interrupted(self) -> int:
-        """The number of streams that have ever ended prematurely. Their clients are expected to reconnect."""
+        """The total number of result streams that ended prematurely, so that a joining worker may reconnect."""
         with self._driver.lock:
             return self._interrupted + sum(stream.will_reconnect for stream in self._streams)
 
     @property
     def clients(self) -> tuple[str, ...]:
-        """The workers that have an open stream."""
+        """The IDs of the joining workers to which this worker is currently streaming results."""
         with self._driver.lock:
             return tuple(stream.worker for stream in self._streams)
 
     def _preallocate(self) -> None:
-        """Keep buffers ready while the streams hold results, so that new results cause no page faults."""
-        stand_back()
+        """Keep spare buffers allocated while joining workers are served, so that new results cause no page faults."""
+        lower_thread_priority()
         while True:
             with self._driver.lock:
                 if self._closed or not self._streams:
@@ -163,7 +163,7 @@ class CatchUpServer:
 
 
 class _Stream:
-    """The stream of one client. The driver's lock guards all attributes."""
+    """The stream of all-reduce results to one joining worker. The driver's lock guards all attributes."""
 
     def __init__(self, driver: RingDriver, claim: Hello, sock: socket.socket, limit: BacklogLimit) -> None:
         self.worker = claim.worker
@@ -184,36 +184,38 @@ class _Stream:
         self._thread: threading.Thread | None = None
 
     def start(self, world: WorldChanged | None, on_end: Any) -> None:
-        """Start the thread, which calls `on_end` with this stream when it ends."""
+        """Start the thread that sends results to the joining worker. It calls `on_end(self)` when it exits."""
         self._world = world
         self._thread = threading.Thread(target=self._run, args=(on_end,), name=f"feed-{self.worker}", daemon=True)
         self._thread.start()
 
     @property
     def will_reconnect(self) -> bool:
-        """Whether the stream has ended prematurely, on either side, without a goodbye from the client."""
+        """Whether the joining worker is expected to reconnect, because its stream of results ended prematurely."""
         return bool(self._termination) and not self._ended_cleanly
 
     def join(self) -> None:
-        """Wait until the thread has ended."""
+        """Wait until the thread that sends results to the joining worker has exited."""
         if self._thread is not None:
             self._thread.join()
 
     # ----------------------------------------------------------------------------- Called with the driver's lock held
 
     def offer(self, result: Result) -> None:
-        """Queue the next result."""
+        """Queue an all-reduce result for the joining worker, or disconnect that worker if it is too far behind."""
         step = result.of.step
         if self._termination or self._end is not None or self._next < 0 or result is self._latest:
             return
         if step != self._next:
-            self.terminate(f"results do not follow each other: {step} after {self._next - 1}")
+            self.terminate(f"the results are not consecutive: step {step} follows step {self._next - 1}")
         elif self._hold(result) and self._limit.exceeded(len(self._queue), result.buffer.nbytes):
             waiting = len(self._queue) * result.buffer.nbytes
-            self.terminate(f"too far behind: {len(self._queue)} results wait ({waiting / 1e6:.1f} MB)")
+            self.terminate(
+                f"the joining worker is too far behind: {len(self._queue)} results are queued ({waiting / 1e6:.1f} MB)"
+            )
 
     def end_if_member(self, world: WorldChanged) -> None:
-        """End the stream regularly if its client is a member of this generation."""
+        """End the stream after the queued results if the joining worker is a member of the given membership."""
         self._world = world
         # The same process may have registered a later incarnation while the stream was open.
         here = any(m.worker == self.worker and m.incarnation >= self._incarnation for m in world.members)
@@ -222,7 +224,7 @@ class _Stream:
             self._changed.set()
 
     def terminate(self, reason: str, *, at_once: bool = False) -> None:
-        """Stop sending, and release the queued results."""
+        """Stop sending results to the joining worker, and release the results that are still queued."""
         if not self._termination:
             self._termination = reason
             self._deadline = time.monotonic() + _CLOSE_TIMEOUT
@@ -234,7 +236,7 @@ class _Stream:
 
     def _hold(self, result: Result) -> bool:
         if self._driver.state.results.get(result.of.step) is not result:
-            self.terminate(f"result {result.of.step} is gone already")
+            self.terminate(f"the result of step {result.of.step} is no longer available")
             return False
         result.holds += 1
         self._queue.append(result)
@@ -250,7 +252,7 @@ class _Stream:
     # ------------------------------------------------------------------------------------------------- Stream thread
 
     def _run(self, on_end: Any) -> None:
-        stand_back()
+        lower_thread_priority()
         try:
             with self._sock:
                 with contextlib.suppress(OSError, peer_connection.Broken, KeyError, TypeError, ValueError):
@@ -266,17 +268,17 @@ class _Stream:
                 on_end(self)
 
     def _received_goodbye(self) -> bool:
-        """Return whether the client has closed the stream for good. A killed or restarting client sends nothing."""
+        """Return whether the joining worker has announced that it will not reconnect."""
         with contextlib.suppress(OSError, peer_connection.Broken):
             return peer_connection.pending(self._sock) and "bye" in peer_connection.receive(self._sock, 4096)
         return False
 
     def _begin(self, after: int | None) -> dict[str, Any]:
-        """Choose the first step of the stream, and queue the stored results from that step on."""
+        """Choose the first step to send to the joining worker, and queue the stored results from that step on."""
         driver = self._driver
         with driver.lock:
             if not driver.state.can_serve_catch_up or self._termination:
-                raise peer_connection.Broken("no state here")
+                raise peer_connection.Broken("this worker has no state")
             latest = driver.state.step - 1
             self._next, chain = latest + 1, driver.state.chain
             lacking = 0 if after is None else latest - int(after)
@@ -294,7 +296,7 @@ class _Stream:
             return reply
 
     def _send_next(self) -> bool:
-        """Send the next message or a keepalive. Returns False at the end of the stream."""
+        """Send the next result or a keepalive to the joining worker. Return False when the stream has ended."""
         sock, driver = self._sock, self._driver
         changed = self._changed.wait(peer_connection.ALIVE)
         with driver.lock:

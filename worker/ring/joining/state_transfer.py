@@ -27,18 +27,18 @@ from reknit.worker.links import peer_connection
 from reknit.worker.links.mutual_tls import MutualTls
 from reknit.worker.links.peer_authentication import Hello, Refused
 from reknit.worker.links.peer_connection import Broken, SideServer
-from reknit.worker.process.cpu_priority import stand_back
+from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring import events as ev
 from reknit.worker.ring.driver import RingDriver
 from reknit.worker.ring.tasks import CopyRequest, StateCopy
 
 
 class _Unavailable(Exception):
-    """This member cannot provide a copy. The only argument is the reply to the client."""
+    """Raised when this worker cannot provide its training state. The argument is the reply to the requester."""
 
 
 class StateServer(SideServer):
-    """Serves copies of the state, with one thread for each connection. The training thread makes the copies.
+    """Sends copies of the training state to syncing workers, with one thread for each connection.
 
     Args:
         prepare: Called on the serving thread to map the memory for a copy. Its result is kept until the copy is made.
@@ -51,7 +51,7 @@ class StateServer(SideServer):
         self._copies: weakref.WeakSet[StateCopy] = weakref.WeakSet()
 
     def _serve_copy(self, sock: socket.socket) -> None:
-        stand_back()
+        lower_thread_priority()
         min_step = int(peer_connection.receive(sock, 4096)["at_least"])
         try:
             copy = self._find(min_step) or self._wait_for_copy(sock, min_step)
@@ -65,7 +65,7 @@ class StateServer(SideServer):
             return next((copy for copy in self._copies if copy.step >= min_step), None)
 
     def _wait_for_copy(self, sock: socket.socket, min_step: int) -> StateCopy:
-        """Request a copy from the training thread, and send keepalives until it is ready."""
+        """Request a copy of the state from the training thread, and send keepalives until the copy is ready."""
         driver, request = self._driver, CopyRequest(min_step)
         memory = self._prepare()  # noqa: F841 - The reference keeps the memory mapped.
         last_sent = time.monotonic()
@@ -79,7 +79,7 @@ class StateServer(SideServer):
                     driver.wait(max(0.0, last_sent + peer_connection.ALIVE - time.monotonic()))
                 if time.monotonic() >= last_sent + peer_connection.ALIVE:
                     if peer_connection.pending(sock):
-                        raise peer_connection.Broken("the learner has gone on")
+                        raise peer_connection.Broken("the joining worker no longer needs the state")
                     peer_connection.send(sock, {"at": driver.state.training_step or 0})
                     last_sent = time.monotonic()
         finally:
@@ -89,18 +89,18 @@ class StateServer(SideServer):
         return request.copy
 
     def _check(self, request: CopyRequest) -> None:
-        """Raise `_Unavailable` if the request can never be fulfilled."""
+        """Raise `_Unavailable` if this worker cannot fulfill a request for a copy of its training state."""
         driver = self._driver
         if driver.state.closed:
-            raise _Unavailable({"cannot": "the session is over"})
+            raise _Unavailable({"cannot": "this worker is shutting down"})
         if request.error:
             raise _Unavailable({"never" if request.permanent else "cannot": request.error})
         if request.started:
             return
         if driver.state.training_step is None or driver.state.syncing:
-            raise _Unavailable({"cannot": "has no state itself"})
+            raise _Unavailable({"cannot": "this worker has no training state to send"})
         if driver.state.training_step >= driver.state.total and driver.state.training_step < request.min_step:
-            raise _Unavailable({"cannot": f"has ended at step {driver.state.training_step}"})
+            raise _Unavailable({"cannot": f"stopped training at step {driver.state.training_step}"})
 
 
 def _send(sock: socket.socket, copy: StateCopy) -> None:
@@ -117,16 +117,16 @@ def _send(sock: socket.socket, copy: StateCopy) -> None:
 _RETRY_DELAY = 0.1
 _MAX_HEADER_BYTES = 1 << 31  # The header includes serialized values, which may be as large as the model.
 _SOURCE_TIMEOUT = 20.0
-"""Seconds in which a member must reach the requested step. After that, another member is asked."""
+"""Seconds that a peer has to reach the requested step, before the state is requested from another peer."""
 _log = log.get("learning")
 
 
 class StateNotSerializable(Broken):
-    """No member can send the state of this run."""
+    """Raised when the training state cannot be serialized, so that no worker can send it to a joining worker."""
 
 
 class StateFetcher:
-    """Asks one member after another for the state, in the background, until the protocol accepts a copy.
+    """Fetches the training state in the background, trying one peer after another until a copy is accepted.
 
     Args:
         on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must not block.
@@ -147,13 +147,13 @@ class StateFetcher:
         self.failures: list[str] = []  # The latest errors, for diagnostics.
 
     def set_sources(self, members: Sequence[Member], generation: int) -> None:
-        """Set the members that have the state. A transfer in progress continues."""
+        """Set the workers from which the training state can be fetched. A transfer in progress continues."""
         with self._condition:
             self._sources, self._generation = tuple(members), generation
             self._condition.notify_all()
 
     def fetch(self, min_step: int, chain: int | None = None) -> None:
-        """Fetch the state of this step or of a later one. `chain` is the rolling hash before that step, if known."""
+        """Start fetching the state of `min_step` or later. `chain` is the rolling hash before that step, if known."""
         with self._condition:
             self._closed = False
             self._min_step = min_step
@@ -165,7 +165,7 @@ class StateFetcher:
             self._condition.notify_all()
 
     def cancel(self) -> None:
-        """Cancel the current fetch."""
+        """Cancel the transfer of the training state that is in progress, if any."""
         with self._condition:
             self._min_step = self._early_copy = None
             self._chains = {}
@@ -173,7 +173,7 @@ class StateFetcher:
             self._condition.notify_all()
 
     def chain_after(self, step: int, chain: int) -> None:
-        """Record the rolling hash after a result that has arrived. A copy of the next step must match it."""
+        """Record the rolling hash of the results up to `step`, against which a fetched state is verified."""
         with self._condition:
             if self._min_step is None:
                 return
@@ -183,7 +183,7 @@ class StateFetcher:
                 self._accept(copy)
 
     def stop(self) -> None:
-        """Stop the thread and close its connection. `fetch` can be called again afterwards."""
+        """Stop the thread that fetches the training state. `fetch` can be called again afterwards."""
         with self._condition:
             self._closed = True
             thread, self._thread = self._thread, None
@@ -194,7 +194,7 @@ class StateFetcher:
     # ------------------------------------------------------------------------------------------------ Fetcher thread
 
     def _run(self) -> None:
-        stand_back()
+        lower_thread_priority()
         turn = 1  # Start with another member than the one that serves the catch-up stream.
         while True:
             with self._condition:
@@ -209,7 +209,7 @@ class StateFetcher:
             try:
                 self._receive(source, generation, min_step)
             except StateNotSerializable as error:
-                self._driver.refuse(f"the run's state cannot be taken over: {error}")
+                self._driver.refuse(f"failed to fetch the training state: {error}")
                 return
             except (Refused, OSError, Broken, WireError, KeyError, TypeError, ValueError, OverflowError) as error:
                 turn += 1
@@ -224,14 +224,14 @@ class StateFetcher:
             self._accept(copy)
 
     def _request_copy(self, source: Member, generation: int, min_step: int) -> StateCopy:
-        """Perform one transfer."""
+        """Download a copy of the training state from one peer, verify its hash, and return it."""
         driver, context = self._driver, self._driver.context
         greeting = Hello(context.job, "state", generation, driver.worker, driver.state.incarnation, source.worker)
         with peer_connection.connect(
             source,
             greeting,
             context.secret,
-            given_up=self._cancelled,
+            cancelled=self._cancelled,
             made=self._on_connected,
             tls=MutualTls.of(context),
         ) as sock:
@@ -240,7 +240,7 @@ class StateFetcher:
             while "at" in (answer := peer_connection.receive(sock, _MAX_HEADER_BYTES)):
                 # In a paused run, other members may be further ahead.
                 if time.monotonic() > requested_at + _SOURCE_TIMEOUT:
-                    raise Broken(f"stands at step {answer['at']}, {min_step} was asked for")
+                    raise Broken(f"is at step {answer['at']}, but step {min_step} was requested")
             if "never" in answer:
                 raise StateNotSerializable(str(answer["never"]))
             if "cannot" in answer:
@@ -250,7 +250,7 @@ class StateFetcher:
             digest = xxhash.xxh3_128(layout)
             peer_connection.receive_into(sock, memory, digest.update)
             if peer_connection.receive(sock)["hash"] != digest.digest():
-                raise Broken("the bytes do not fit their hash")
+                raise Broken("the received state does not match its hash")
             ledger, script = b"" + answer["ledger"], b"" + answer["script"]
             return StateCopy(int(answer["step"]), int(answer["chain"]), layout, memory, ledger, script)
 
@@ -264,14 +264,16 @@ class StateFetcher:
                 peer_connection.shutdown(sock)
 
     def _accept(self, copy: StateCopy) -> None:
-        """Pass a copy to the protocol if it is recent enough and matches the rolling hash. Requires the lock."""
+        """Pass a fetched training state to the protocol if it is recent and valid. The lock must be held."""
         if self._min_step is None or copy.step < self._min_step:
             return
         chain = self._chains.get(copy.step)
         if self._chains and chain is None:
             self._early_copy = copy  # The catch-up stream has not reached that step yet.
         elif chain is not None and chain != copy.chain:
-            self._record_failure(f"result chain {copy.chain:016x} before step {copy.step}, {chain:016x} was due")
+            self._record_failure(
+                f"the rolling hash before step {copy.step} is {copy.chain:016x}, expected {chain:016x}"
+            )
             self._on_mismatch()
         elif self._driver.offer_state(copy):
             self._min_step, self._chains = None, {}
@@ -279,4 +281,4 @@ class StateFetcher:
 
     def _record_failure(self, why: str) -> None:
         self.failures = [*self.failures[-15:], why]
-        _log.debug("state not received", why=why)
+        _log.debug("failed to receive the training state", why=why)

@@ -1,41 +1,41 @@
-// What the monitor has to say, and what the run could go on from.
+// The job's active alerts, its latest checkpoints, and the summary of its sample ledger.
 
 import { silence } from "./actions.js";
-import { $, bytes, clock, count, keep, make, number, say } from "./elements.js";
+import { $, bytes, clock, count, syncChildren, make, number, setText } from "./elements.js";
 import { job, on } from "./job_state.js";
 
-const LOOKS = { critical: "lost", warning: "warn" };
-const SHOWN = 5;
+const SEVERITY_CLASSES = { critical: "lost", warning: "warn" };
+const MAX_CHECKPOINTS = 5;
 
 function alerts() {
   const raised = Object.entries(job.alerts ?? {});
   const list = raised.length ? raised : [["", null]];
-  keep($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify(alert), ([, alert]) => alert ? make("li", {},
-    make("b", { class: LOOKS[alert.severity] }, alert.alert), alert.subject && alert.subject !== job.job ? ` ${alert.subject}: ` : ": ", alert.reason,
+  syncChildren($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify(alert), ([, alert]) => alert ? make("li", {},
+    make("b", { class: SEVERITY_CLASSES[alert.severity] }, alert.alert), alert.subject && alert.subject !== job.job ? ` ${alert.subject}: ` : ": ", alert.reason,
     alert.silenced_until > Date.now() / 1000 ? make("span", { class: "soft" }, ` (silenced until ${clock(alert.silenced_until)})`) :
     job.live ? make("button", { type: "button", "data-act": "silence", click: () => silence(alert) }, "silence") : null,
-    alert.suggestion ? make("small", {}, alert.suggestion) : null) : make("li", { class: "soft" }, "nothing to say"));
+    alert.suggestion ? make("small", {}, alert.suggestion) : null) : make("li", { class: "soft" }, "No active alerts."));
 }
 
 function checkpoints() {
-  const saved = Object.entries(job.checkpoints ?? {}).sort(([, a], [, b]) => b.time - a.time).slice(0, SHOWN);
-  const { in_flight: underway, failed } = job.checkpoint ?? {};
+  const saved = Object.entries(job.checkpoints ?? {}).sort(([, a], [, b]) => b.time - a.time).slice(0, MAX_CHECKPOINTS);
+  const { in_flight: pending, failed } = job.checkpoint ?? {};
   const rows = [
-    ...(failed ? [["failed", { said: `the newest one failed: ${failed}` }]] : []),
-    ...(underway && job.live ? [["underway", { said: `${underway} is being written` }]] : []),
+    ...(failed ? [["failed", { message: `The latest checkpoint failed: ${failed}` }]] : []),
+    ...(pending && job.live ? [["pending", { message: `Writing ${pending}…` }]] : []),
     ...saved,
   ];
-  keep($("checkpoints"), rows.length ? rows : [["", {}]], ([key]) => key, ([, one]) => JSON.stringify(one), ([key, one]) => one.step === undefined ?
-    make("li", { class: key === "failed" ? "warn" : "soft" }, one.said ?? "no checkpoint yet") :
-    make("li", { title: one.path }, make("b", {}, `step ${number(one.step)}`), ` at ${clock(one.time)}, ${bytes(one.bytes)}`,
-      key.startsWith(`${job.run}-`) ? null : make("span", { class: "soft" }, ", of an earlier run")));
+  syncChildren($("checkpoints"), rows.length ? rows : [["", {}]], ([key]) => key, ([, entry]) => JSON.stringify(entry), ([key, entry]) => entry.step === undefined ?
+    make("li", { class: key === "failed" ? "warn" : "soft" }, entry.message ?? "No checkpoints yet.") :
+    make("li", { title: entry.path }, make("b", {}, `step ${number(entry.step)}`), ` at ${clock(entry.time)}, ${bytes(entry.bytes)}`,
+      key.startsWith(`${job.run}-`) ? null : make("span", { class: "soft" }, ", from an earlier run")));
 }
 
 function ledger() {
-  const { progress: { committed = 0, computed_again: again = 0 } = {}, compared = 0, mode } = job;
-  if (mode !== "ring") return say($("ledger"), "Restart mode does not track steps or samples, so there is no ledger.");
-  const audited = compared ? `, ${count(compared, "slot")} computed twice and found equal` : "";
-  say($("ledger"), committed ? `The ledger has ${count(committed, "step")}: ${count(again, "slot")} computed again after deaths${audited}. Proof: reknit ledger verify` : "");
+  const { progress: { committed = 0, computed_again: recomputed = 0 } = {}, compared = 0, mode } = job;
+  if (mode !== "ring") return setText($("ledger"), "Restart mode does not track steps or samples, so there is no ledger.");
+  const verified = compared ? `, ${count(compared, "slot")} verified by redundant computation` : "";
+  setText($("ledger"), committed ? `${count(committed, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. To check the ledger, run reknit ledger verify.` : "");
 }
 
 on(["alerts", "live"], alerts);

@@ -1,78 +1,78 @@
-// The curves of the run: fetched for the time that is shown, then only what has been added.
+// Loads the time series of the run: first for the whole visible range, and then incrementally.
 
-import { ask, job, on } from "./job_state.js";
+import { fetchJson, job, on } from "./job_state.js";
 
-const MOST = 800; // points of a curve that are fetched; twice as many may come in before all is fetched anew
-const EVERY = 900; // milliseconds between two questions for more
+const MAX_POINTS = 800; // Points requested per series. All series are reloaded when the loss has twice as many.
+const POLL_INTERVAL = 900; // Minimum milliseconds between two incremental requests.
 export const curves = { loss: none(), rate: none(), workers: none(), logged: {}, measured: {} };
-const draws = [];
-let range = null; // [from, to] that somebody has chosen, null: the whole run
-let last = 0; // seconds since now of a window that goes along, 0: the whole run
+const listeners = [];
+let range = null; // The [from, to] that the user zoomed to, or null.
+let last = 0; // Length in seconds of a window that follows the latest event, or 0 for the whole run.
 let run = "", wanted = "", busy = false, timer = 0;
 
 function none() {
   return { time: [], step: [], mean: [] };
 }
 
-export const onCurves = draw => draws.push(draw);
+export const onCurves = draw => listeners.push(draw);
 
-/** The times that are shown: [from, to]. */
-export function shown() {
+/** Return the visible time range as [from, to], in Unix seconds. */
+export function visibleRange() {
   if (range) return range;
-  const begin = job.trains || job.began || 0, end = Math.max(job.newest ?? 0, begin + 1);
-  const from = last ? Math.max(end - last, begin) : begin, room = (end - from) * .015; // for marks at the edges
-  return [from - room, end + room];
+  const begin = job.training_started || job.started || 0, end = Math.max(job.latest ?? 0, begin + 1);
+  const from = last ? Math.max(end - last, begin) : begin, padding = (end - from) * .015; // Leaves room for markers at the edges.
+  return [from - padding, end + padding];
 }
 
-/** Show the last so many seconds, 0: the whole run; or a range from one time to another. */
+/** Set the visible range. With one argument, show the last `from` seconds, or the whole run if it is 0. */
 export function show(from, to) {
   [range, last] = to === undefined ? [null, from] : [[from, to], 0];
-  want("all");
+  requestLoad("all");
 }
 
-/** Fetch `all` that is shown as soon as may be, or `more`: what has been added. */
-function want(what) {
-  if (what === "all" && timer) timer = clearTimeout(timer) ?? 0;
-  wanted = wanted === "all" ? wanted : what;
+/** Schedule a load of the whole visible range ("all"), or of only the new points ("more"). */
+function requestLoad(scope) {
+  if (scope === "all" && timer) timer = clearTimeout(timer) ?? 0;
+  wanted = wanted === "all" ? wanted : scope;
   if (!busy && !timer) load();
 }
 
 async function load() {
   const since = curves.rate.time.at(-1) ?? 0;
-  const first = wanted === "all" || !since || curves.loss.time.length > 2 * MOST;
+  const first = wanted === "all" || !since || curves.loss.time.length > 2 * MAX_POINTS;
   [wanted, busy] = ["", true];
   try {
-    const [from, to] = shown();
-    const asked = { since: (first ? from : since) - .02, most: MOST, ...(range ? { until: to } : {}) };
-    const told = await ask("charts", asked);
-    for (const name of ["loss", "rate", "workers"]) curves[name] = first ? told[name] : more(curves[name], told[name]);
+    const [from, to] = visibleRange();
+    const query = { since: (first ? from : since) - .02, most: MAX_POINTS, ...(range ? { until: to } : {}) };
+    const data = await fetchJson("charts", query);
+    for (const name of ["loss", "rate", "workers"]) curves[name] = first ? data[name] : more(curves[name], data[name]);
     for (const kind of ["logged", "measured"]) {
       if (first) curves[kind] = {};
-      for (const [name, curve] of Object.entries(told[kind])) curves[kind][name] = more(curves[kind][name] ?? none(), curve);
+      for (const [name, curve] of Object.entries(data[kind])) curves[kind][name] = more(curves[kind][name] ?? none(), curve);
     }
-    draws.forEach(draw => draw());
+    listeners.forEach(draw => draw());
   } catch (error) {
-    console.warn("no curves:", error); // the stream says when the monitor is back, and then they are fetched
+    console.warn("failed to load chart data:", error); // The next update from the event stream triggers a retry.
   } finally {
     busy = false;
-    timer = setTimeout(() => { timer = 0; if (wanted) load(); }, EVERY);
+    timer = setTimeout(() => { timer = 0; if (wanted) load(); }, POLL_INTERVAL);
   }
 }
 
-/** A curve with what has come since; its last point may have been joined with the next one. */
-function more(old, news) {
-  if (!news.time.length) return old;
-  const kept = old.time.findIndex(time => time >= news.time[0]);
-  const end = kept < 0 ? old.time.length : kept, whole = {};
-  const low = old.low || news.low;
+/** Append new points to a series, replacing any overlap, because the server may have merged the last point. */
+function more(old, added) {
+  if (!added.time.length) return old;
+  const kept = old.time.findIndex(time => time >= added.time[0]);
+  const end = kept < 0 ? old.time.length : kept, merged = {};
+  const low = old.low || added.low;
   for (const name of ["time", "step", "mean", ...(low ? ["low", "high"] : [])]) {
-    whole[name] = [...(old[name] ?? old.mean).slice(0, end), ...(news[name] ?? news.mean)];
+    merged[name] = [...(old[name] ?? old.mean).slice(0, end), ...(added[name] ?? added.mean)];
   }
-  return whole;
+  return merged;
 }
 
-on(["newest", "run", "job"], () => {
+on(["latest", "run", "job"], () => {
   const key = `${job.job} ${job.run}`, other = key !== run;
-  if (other) [run, range, curves.rate] = [key, null, none()]; // nothing is added to curves of another run
-  if (!range) want(other ? "all" : "more");
+  if (other) [run, range, curves.rate] = [key, null, none()]; // Never append to the series of a different run.
+  if (!range) requestLoad(other ? "all" : "more");
 });

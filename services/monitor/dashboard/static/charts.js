@@ -1,32 +1,38 @@
-// One chart: uPlot in the page's colours, with its newest value, and the same numbers as a table.
+// A uPlot chart in the dashboard's colors, with a readout of its latest value and a table view of its data.
 
 import uPlot from "./vendor/uPlot.esm.js";
-import { clock, make, number, say, short } from "./elements.js";
+import { clock, make, number, setText, short } from "./elements.js";
 
-const colour = name => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+const color = name => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 const all = new Set();
-const WHOLE = [0, 1, 2, 3, 4, 5].flatMap(power => [1, 2, 5].map(step => step * 10 ** power));
+const INTEGER_STEPS = [0, 1, 2, 3, 4, 5].flatMap(power => [1, 2, 5].map(step => step * 10 ** power));
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => all.forEach(chart => chart.plot?.redraw(false)));
 const sizes = new ResizeObserver(entries => entries.forEach(entry => entry.target.chart.resize()));
 
 export class Chart {
   /**
-   * place: where it stands; title: what it shows; height: in pixels;
-   * format: a value as text; steps: the value holds until the next point; zero: the axis begins at 0;
-   * x: "time" or "step"; axis: whether the x axis is shown; group: charts whose cursors go together;
-   * window: gives [from, to] of the x axis; zoom(from, to): somebody has drawn a range; over(plot): draws on top;
-   * whole: values are whole numbers; lines: for several curves in one chart, [{ name, colour }].
+   * Create a chart and append it to `parent`. The options are:
+   * - title, height: the heading, and the height in pixels.
+   * - format: converts a value to text.
+   * - steps: draws a step function, with uPlot's alignment 1 or -1.
+   * - zero, integer: whether the y axis starts at 0, and whether its ticks are integers.
+   * - x, axis: "time" or "step", and whether the x axis is visible.
+   * - group: charts with the same group have synchronized cursors.
+   * - window: returns the [from, to] of the x axis.
+   * - zoom(from, to): called when the user selects a range.
+   * - over(plot): called after each redraw, when the scales are up to date.
+   * - lines: [{ name, color }], to draw several series.
    */
-  constructor(place, options) {
+  constructor(parent, options) {
     this.options = { height: 120, format: value => short(value), x: "time", axis: true, ...options };
     this.value = make("output", { "aria-live": "off" });
     this.rows = make("div", { class: "scroll" });
-    this.details = make("details", { toggle: () => this.tell() }, make("summary", {}, "as a table"), this.rows);
-    this.scale = make("button", { type: "button", "aria-pressed": false, click: () => this.turn() }, "log scale");
+    this.details = make("details", { toggle: () => this.updateReadout() }, make("summary", {}, "table"), this.rows);
+    this.scale = make("button", { type: "button", "aria-pressed": false, click: () => this.toggleLogScale() }, "log scale");
     this.area = make("div", { role: "img" });
     this.area.chart = this;
     this.element = make("div", { class: "chart" }, make("h3", {}, options.title, this.value, this.scale, this.details), this.area);
-    place.append(this.element);
+    parent.append(this.element);
     this.data = [[], []];
     all.add(this);
     sizes.observe(this.area);
@@ -39,20 +45,20 @@ export class Chart {
     this.element.remove();
   }
 
-  /** Show columns: [x, value, low, high], low and high only where points were joined; or [x, one, another, …]. */
+  /** Set the data as columns: [x, mean], [x, mean, low, high] for merged points, or x and one column per entry of `lines`. */
   set(data) {
     this.data = data;
     const columns = data.length - 1;
     if (this.plot && this.columns !== columns) { this.plot.destroy(); this.plot = null; }
     this.columns = columns;
-    // a curve that falls by powers of ten shows nothing of its end on a plain scale
+    // A log scale is offered only if all values are positive.
     this.scale.hidden = this.options.zero || !data[1].length || data.slice(1).some(column => column.some(value => value <= 0));
     if (!this.plot) this.build();
     else this.plot.setData(data, true);
-    this.tell();
+    this.updateReadout();
   }
 
-  turn() {
+  toggleLogScale() {
     this.log = !this.log;
     this.scale.setAttribute("aria-pressed", this.log);
     this.plot?.destroy();
@@ -62,25 +68,25 @@ export class Chart {
 
   build() {
     if (!this.area.clientWidth) return;
-    const { height, format, x, axis, group, window, zoom, over, steps, zero, whole, lines } = this.options;
+    const { height, format, x, axis, group, window, zoom, over, steps, zero, integer, lines } = this.options;
     const path = steps ? uPlot.paths.stepped({ align: steps }) : undefined;
     const points = { show: (u, s) => u.data[s].length < 2, size: 5 };
-    const line = { stroke: () => colour("accent"), width: 1.6, paths: path, points, spanGaps: true };
+    const line = { stroke: () => color("accent"), width: 1.6, paths: path, points, spanGaps: true };
     const hidden = { stroke: "transparent", width: 0, paths: path, points: { show: false } };
-    const series = lines ? lines.map(one => ({ ...line, stroke: () => colour(one.colour), width: one.width ?? 1.6 })) : [line, hidden, hidden];
-    const ink = { stroke: () => colour("soft"), font: "12px system-ui, sans-serif", ticks: { show: false } };
+    const series = lines ? lines.map(entry => ({ ...line, stroke: () => color(entry.color), width: entry.width ?? 1.6 })) : [line, hidden, hidden];
+    const axisStyle = { stroke: () => color("soft"), font: "12px system-ui, sans-serif", ticks: { show: false } };
     this.plot = new uPlot({
       width: this.area.clientWidth, height, series: [{}, ...series.slice(0, this.columns)], legend: { show: false },
       padding: [8, 8, axis ? null : 4, 0],
-      bands: !lines && this.columns === 3 ? [{ series: [3, 2], fill: () => colour("accent") + "26" }] : [],
+      bands: !lines && this.columns === 3 ? [{ series: [3, 2], fill: () => color("accent") + "26" }] : [],
       scales: {
         x: { time: x === "time", range: window ? (_u, low, high) => window() ?? [low, high] : undefined },
-        y: this.log && !this.scale.hidden ? { distr: 3 } : { range: (_u, low, high) => around(low, high, zero) },
+        y: this.log && !this.scale.hidden ? { distr: 3 } : { range: (_u, low, high) => paddedRange(low, high, zero) },
       },
       axes: [
-        { ...ink, show: axis, size: 26, space: 78, grid: { show: false }, values: x === "time" ? times : (_u, values) => values.map(v => number(v)) },
+        { ...axisStyle, show: axis, size: 26, space: 78, grid: { show: false }, values: x === "time" ? times : (_u, values) => values.map(v => number(v)) },
         {
-          ...ink, size: 62, space: height < 110 ? 18 : 30, grid: { stroke: () => colour("line"), width: 1 }, incrs: whole ? WHOLE : undefined,
+          ...axisStyle, size: 62, space: height < 110 ? 18 : 30, grid: { stroke: () => color("line"), width: 1 }, incrs: integer ? INTEGER_STEPS : undefined,
           values: (_u, values) => values.map(v => v === null ? "" : format(v)),
         },
       ],
@@ -90,7 +96,7 @@ export class Chart {
       },
       hooks: {
         draw: over ? [over] : [],
-        setCursor: [() => this.tell()],
+        setCursor: [() => this.updateReadout()],
         setSelect: [u => {
           if (!zoom || u.select.width < 6) return;
           zoom(u.posToVal(u.select.left, "x"), u.posToVal(u.select.left + u.select.width, "x"));
@@ -104,39 +110,38 @@ export class Chart {
     const width = this.area.clientWidth;
     if (!this.plot) this.build();
     else if (width && width !== this.plot.width) this.plot.setSize({ width, height: this.options.height });
-    this.options.resized?.();
   }
 
-  /** Say the value under the cursor, else the newest; and fill the table while it is open. */
-  tell() {
+  /** Display the value under the cursor, or else the latest value, and fill the table if it is open. */
+  updateReadout() {
     const { format, title, x, lines } = this.options, [xs, ys] = this.data;
     const at = this.plot?.cursor.idx ?? xs.length - 1;
     const when = i => x === "time" ? clock(xs[i]) : `step ${number(xs[i])}`;
-    if (!lines) say(this.value, xs.length ? format(ys[at]) + (this.plot?.cursor.idx != null ? ` at ${when(at)}` : "") : "");
+    if (!lines) setText(this.value, xs.length ? format(ys[at]) + (this.plot?.cursor.idx != null ? ` at ${when(at)}` : "") : "");
     const last = xs.length - 1;
-    this.area.setAttribute("aria-label", lines || last < 0 ? title : `${title}: ${format(ys[0])} at first, ${format(ys[last])} now`);
+    this.area.setAttribute("aria-label", lines || last < 0 ? title : `${title}: from ${format(ys[0])} to ${format(ys[last])}`);
     if (!this.details.open) return;
     const every = Math.max(Math.ceil(xs.length / 40), 1);
     const picked = [...xs.keys()].filter(i => (last - i) % every === 0).reverse();
-    const heads = lines ? lines.map(one => one.name) : [title];
-    this.rows.replaceChildren(make("table", {}, make("thead", {}, make("tr", {}, ...[x, ...heads].map(head => make("th", { scope: "col" }, head)))),
-      make("tbody", {}, ...picked.map(i => make("tr", {}, make("td", {}, when(i)), ...heads.map((_, n) => make("td", { class: "number" }, format(this.data[n + 1][i]))))))));
+    const headers = lines ? lines.map(entry => entry.name) : [title];
+    this.rows.replaceChildren(make("table", {}, make("thead", {}, make("tr", {}, ...[x, ...headers].map(head => make("th", { scope: "col" }, head)))),
+      make("tbody", {}, ...picked.map(i => make("tr", {}, make("td", {}, when(i)), ...headers.map((_, n) => make("td", { class: "number" }, format(this.data[n + 1][i]))))))));
   }
 }
 
-/** The hour, with seconds where marks are close; the day where one begins. */
-function times(_u, values, _axis, _space, apart) {
+/** Format the ticks of a time axis as dates, times, or times with seconds, depending on their interval. */
+function times(_u, values, _axis, _space, interval) {
   return values.map(value => {
     const at = new Date(value * 1000);
-    if (apart >= 86400 || (apart >= 3600 && at.getHours() === 0)) return at.toLocaleDateString("en-GB", { day: "numeric", month: "short" });
-    return at.toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit", second: apart < 60 ? "2-digit" : undefined });
+    if (interval >= 86400 || (interval >= 3600 && at.getHours() === 0)) return at.toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+    return at.toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit", second: interval < 60 ? "2-digit" : undefined });
   });
 }
 
-/** The range of an axis around some values, with a little room. */
-function around(low, high, zero) {
+/** Return an axis range that contains `low` and `high`, with some padding. */
+function paddedRange(low, high, zero) {
   if (low === null || high === null) return [0, 1];
   if (zero) return [0, high > 0 ? high * 1.12 : 1];
-  const room = (high - low) * .08 || Math.abs(high) * .1 || 1;
-  return [low - room, high + room];
+  const padding = (high - low) * .08 || Math.abs(high) * .1 || 1;
+  return [low - padding, high + padding];
 }

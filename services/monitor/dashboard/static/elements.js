@@ -1,8 +1,8 @@
-// Elements, and numbers and times as people read them.
+// Helpers that create and update DOM elements, and that format numbers and times.
 
 export const $ = id => document.getElementById(id);
 
-/** Make an element: make("td", { class: "number" }, "5", more…). Functions become listeners, false and null are left out. */
+/** Create an element, as in make("td", { class: "number" }, "5"). Function attributes become listeners. False and null are omitted. */
 export function make(name, attributes = {}, ...children) {
   const element = document.createElement(name);
   set(element, attributes);
@@ -26,63 +26,64 @@ export function set(element, attributes) {
   }
 }
 
-/** Change a text only if it is another one: a selection stays, and nobody is told twice. */
-export function say(element, text) {
+/** Set an element's text only if it differs, which preserves the selection and avoids repeated screen reader announcements. */
+export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
 /**
- * Keep the children of an element as a list of things says: those that stay are not made anew, so focus stays too.
- * `key(thing)` names it, `build(thing)` makes its element, and again when `look(thing)` gives another text.
+ * Update the children of `parent` to match `items`. Unchanged children are reused, so they keep the focus.
+ * `key(item)` identifies an item, and `build(item)` creates its element, again whenever `signatureOf(item)` changes.
  */
-export function keep(parent, things, key, look, build) {
-  const there = parent.kept ??= new Map();
-  const wanted = new Set(things.map(key));
-  for (const [name, old] of there) if (!wanted.has(name)) { old.element.remove(); there.delete(name); }
+export function syncChildren(parent, items, key, signatureOf, build) {
+  const cache = parent.kept ??= new Map();
+  const wanted = new Set(items.map(key));
+  for (const [name, old] of cache) if (!wanted.has(name)) { old.element.remove(); cache.delete(name); }
   let place = parent.firstElementChild;
-  for (const thing of things) {
-    const name = key(thing), looks = look(thing);
-    let one = there.get(name);
-    if (!one || one.looks !== looks) {
-      const element = build(thing);
-      if (one) {
-        if (place === one.element) place = element;
-        const focus = one.element.contains(document.activeElement) && document.activeElement.dataset.act;
-        one.element.replaceWith(element);
+  for (const item of items) {
+    const name = key(item), signature = signatureOf(item);
+    let entry = cache.get(name);
+    if (!entry || entry.signature !== signature) {
+      const element = build(item);
+      if (entry) {
+        if (place === entry.element) place = element;
+        const focus = entry.element.contains(document.activeElement) && document.activeElement.dataset.act;
+        entry.element.replaceWith(element);
         if (focus) (element.dataset.act === focus ? element : element.querySelector(`[data-act="${focus}"]`))?.focus();
       }
-      there.set(name, one = { element, looks });
+      cache.set(name, entry = { element, signature });
     }
-    if (one.element === place) place = place.nextElementSibling;
-    else parent.insertBefore(one.element, place);
+    if (entry.element === place) place = place.nextElementSibling;
+    else parent.insertBefore(entry.element, place);
   }
 }
 
-/** A table whose rows are kept. Columns: [head, cell(thing), "number"?]; a cell is a text, or [text, class], or an element. */
-export function table(element, columns, things, key) {
+/** Update a table in place. A column is [header, cell(item), class?], and a cell is text, an element or [text, class]. */
+export function table(element, columns, items, key) {
   if (!element.tHead) {
+    element.classList.add("stacked"); // On narrow screens, style.css labels each cell with its data-label.
     element.append(make("thead", {}, make("tr", {}, ...columns.map(([head, , kind]) => make(head ? "th" : "td", { scope: head ? "col" : null, class: kind }, head)))),
       make("tbody"));
   }
-  keep(element.tBodies[0], things, key, () => "", () => make("tr"));
-  // cell by cell: a button that is made anew with its row's figures loses the click that has begun on it
-  for (const thing of things) keep(element.tBodies[0].kept.get(key(thing)).element,
-    columns.map(([, cell, kind], i) => [i, cell(thing), kind]), ([i]) => i,
+  syncChildren(element.tBodies[0], items, key, () => "", () => make("tr"));
+  // Update cell by cell, because replacing a button along with its row would lose a click in progress.
+  for (const item of items) syncChildren(element.tBodies[0].kept.get(key(item)).element,
+    columns.map(([, cell, kind], i) => [i, cell(item), kind]), ([i]) => i,
     ([, cell]) => JSON.stringify(cell, (_, v) => v instanceof Element ? v.outerHTML : v),
-    ([, cell, kind]) => {
-      const [content, look] = Array.isArray(cell) ? cell : [cell];
-      return make("td", { class: [kind, look].filter(Boolean).join(" ") || null }, content ?? "");
+    ([i, cell, kind]) => {
+      const [content, style] = Array.isArray(cell) ? cell : [cell];
+      return make("td", { class: [kind, style].filter(Boolean).join(" ") || null, "data-label": columns[i][0] || null }, content ?? "");
     });
 }
 
-const known = value => value !== null && value !== undefined && Number.isFinite(value);
+const isValid = value => value !== null && value !== undefined && Number.isFinite(value);
 
-export const number = (value, digits = 0) => known(value) ?
+export const number = (value, digits = 0) => isValid(value) ?
   value.toLocaleString("en", { maximumFractionDigits: digits, minimumFractionDigits: digits }) : "";
 
-/** So many digits as count, without an exponent as long as that is readable. */
+/** Format a number with `digits` significant digits, using an exponent only for very small or very large values. */
 export function short(value, digits = 4) {
-  if (!known(value)) return "";
+  if (!isValid(value)) return "";
   const size = Math.abs(value);
   if (size !== 0 && (size < 1e-4 || size >= 1e15)) return value.toExponential(2);
   if (size >= 10 ** digits) return number(value);
@@ -90,7 +91,7 @@ export function short(value, digits = 4) {
 }
 
 export function seconds(value) {
-  if (!known(value)) return "";
+  if (!isValid(value)) return "";
   if (value < .0995) return `${short(value * 1000, 2)} ms`;
   if (value < 90) return `${short(value, 2)} s`;
   if (value < 5400) return `${number(value / 60)} min`;
@@ -99,7 +100,7 @@ export function seconds(value) {
 }
 
 export function bytes(value) {
-  if (!known(value)) return "";
+  if (!isValid(value)) return "";
   const place = Math.min(Math.max(Math.floor(Math.log2(Math.max(value, 1)) / 10), 0), 4);
   return `${short(value / 1024 ** place, 3)} ${["B", "KiB", "MiB", "GiB", "TiB"][place]}`;
 }

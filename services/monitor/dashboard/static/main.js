@@ -1,4 +1,4 @@
-// The page: its head, and which job is looked at. Each other file shows one part of it.
+// The dashboard's entry point, which renders the header and selects the job. Each imported module renders one section.
 
 import "./alerts.js";
 import "./curves.js";
@@ -6,65 +6,65 @@ import "./ring.js";
 import "./timeline.js";
 import "./workers.js";
 import { withToken } from "./actions.js";
-import { $, bytes, keep, make, number, say, seconds, short } from "./elements.js";
-import { job, look, on } from "./job_state.js";
+import { $, bytes, syncChildren, make, number, setText, seconds, short } from "./elements.js";
+import { job, connect, on } from "./job_state.js";
 
-function head() {
+function header() {
   const { state, reason } = job;
   $("state").dataset.state = state ?? "";
-  say($("state"), state ? state + (reason ? `: ${reason}` : "") : "no job yet");
+  setText($("state"), state ? state + (reason ? `: ${reason}` : "") : "no job yet");
   document.title = state ? `${job.job}: ${state} · reknit` : "reknit";
 }
 
 function jobs() {
   const names = Object.entries(job.jobs ?? {});
-  keep($("jobs"), names, ([name]) => name, ([name, state]) => state, ([name, state]) =>
+  syncChildren($("jobs"), names, ([name]) => name, ([name, state]) => state, ([name, state]) =>
     make("option", { value: name, label: names.length > 1 ? `${name} (${state})` : name }, name));
   $("jobs").value = job.job ?? "";
 }
 
-function figures() {
+function stats() {
   const { progress = {}, world = {}, live, mode } = job, { committed = 0, steps, epochs } = progress;
   const leases = Object.values(job.leases ?? {}), sum = part => leases.reduce((all, lease) => all + lease[part], 0);
-  const of = (value, whole) => [value, whole ? `of ${whole}` : ""];
+  const of = (value, total) => [value, total ? `of ${total}` : ""];
   const shown = mode !== "ring" ? [["restarts", number(world.restarts)]] : [
     ...leases.map(lease => [`shards: ${lease.lease}`, number(lease.done), `of ${number(lease.shards)}` +
-      (lease.set_aside ? `, ${number(lease.set_aside)} set aside` : "")]),
+      (lease.failed_shards ? `, ${number(lease.failed_shards)} failed` : "")]),
     ["step", ...(leases.length && !steps ? [""] : of(number(committed), number(steps || undefined)))],
     ["epoch", ...(epochs ? of(number(Math.min((progress.epoch ?? 0) + 1, epochs)), number(epochs)) : [""])],
     ["loss", progress.loss_finite === false ? "not finite" : short(progress.loss)],
     ["samples/s", live ? number(progress.rate, progress.rate < 10 ? 1 : 0) : ""],
-    ["a step takes", live ? seconds(progress.step_seconds || undefined) : ""],
+    ["step time", live ? seconds(progress.step_seconds || undefined) : ""],
     ["time left", live ? seconds(progress.seconds_left) : ""],
-    ["took", live ? "" : seconds(job.newest - job.began)],
+    ["duration", live ? "" : seconds(job.latest - job.started)],
     ["restarts", world.restarts ? number(world.restarts) : ""],
   ];
-  keep($("figures"), shown.filter(([, value]) => value !== "" && value !== undefined), ([name]) => name, row => row.join(), ([name, value, more]) =>
+  syncChildren($("stats"), shown.filter(([, value]) => value !== "" && value !== undefined), ([name]) => name, row => row.join(), ([name, value, more]) =>
     make("div", {}, make("dt", {}, name), make("dd", {}, String(value), more ? make("small", {}, ` ${more}`) : null)));
   $("progress").value = steps ? committed / steps : sum("done") / (sum("shards") || 1);
   $("progress").hidden = !steps && !leases.length;
 }
 
-let asking = false;
+let loginPending = false;
 
-/** In a secured cluster looking needs the token too. */
+/** Prompt for the access token if the cluster is secured, where viewing also requires it. */
 async function login() {
-  if (asking || (await fetch("login")).status !== 401) return;
-  asking = true;
-  const answer = await withToken(token => fetch("login", { headers: { Authorization: `Bearer ${token}` } })).finally(() => asking = false);
-  if (answer) look(new URLSearchParams(location.search).get("job") ?? "", connection);
+  if (loginPending || (await fetch("login")).status !== 401) return;
+  loginPending = true;
+  const response = await withToken(token => fetch("login", { headers: { Authorization: `Bearer ${token}` } })).finally(() => loginPending = false);
+  if (response) connect(new URLSearchParams(location.search).get("job") ?? "", connection);
 }
 
-function connection(stands, refused) {
-  if (refused) login().catch(() => {}); // the stream is tried again, and so is this
-  say($("connection"), stands ? "" : "The monitor does not answer; trying again. What is shown is what was known last.");
+function connection(connected, refused) {
+  if (refused) login().catch(() => {}); // The next attempt to connect also retries the login.
+  setText($("connection"), connected ? "" : "The monitor is not responding. Reconnecting; the data shown may be outdated.");
 }
 
 $("jobs").addEventListener("change", event => {
   history.replaceState(null, "", `?${new URLSearchParams({ job: event.target.value })}`);
-  look(event.target.value, connection);
+  connect(event.target.value, connection);
 });
-on(["state", "reason", "job"], head);
+on(["state", "reason", "job"], header);
 on(["jobs", "job"], jobs);
-on(["progress", "world", "live", "newest", "leases"], figures);
-look(new URLSearchParams(location.search).get("job") ?? "", connection);
+on(["progress", "world", "live", "latest", "leases"], stats);
+connect(new URLSearchParams(location.search).get("job") ?? "", connection);

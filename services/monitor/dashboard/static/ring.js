@@ -1,27 +1,27 @@
-// The ring: who computes how many slots, in ring order; in a large one how long each takes for a slot.
+// The ring diagram. A small ring shows the number of slots of each worker, and a large one shows its time per slot.
 
-import { $, count, draw, make, number, say, seconds, set } from "./elements.js";
+import { $, count, draw, make, number, setText, seconds, set } from "./elements.js";
 import { job, on } from "./job_state.js";
 
-const NAMED = 16; // workers up to which each has its name and the number of its slots
+const MAX_LABELED = 16; // Rings with more workers are drawn as unlabeled spokes.
 const SIZE = 320, MIDDLE = SIZE / 2;
-const spokes = new Map(); // worker -> its line in a large ring, which is changed and not made anew
+const spokes = new Map(); // The SVG line of each worker in a large ring, which is reused across updates.
 let drawn = "", warned = new Set();
 
-export const inTrouble = worker => Boolean(worker.stuck || worker.silent || ["dead", "lost", "refused", "silent"].includes(worker.state));
+export const isUnhealthy = worker => Boolean(worker.stuck || worker.silent || ["dead", "lost", "refused", "unresponsive"].includes(worker.state));
 
-export function look(worker, name) {
-  if (inTrouble(worker)) return "trouble";
+export function statusOf(worker, name) {
+  if (isUnhealthy(worker)) return "unhealthy";
   if (warned.has(name)) return "warned";
-  return ["learning", "leaving", "spare"].includes(worker.state) ? worker.state : "active";
+  return ["syncing", "leaving", "spare"].includes(worker.state) ? worker.state : "active";
 }
 
-function said(name, worker) {
-  const slots = worker.slots ? `, ${count(worker.slots, "slot")} of ${seconds(worker.slot_seconds)}` : "";
+function describe(name, worker) {
+  const slots = worker.slots ? `, ${count(worker.slots, "slot")} at ${seconds(worker.slot_seconds)} each` : "";
   return `${name}: ${worker.stuck || worker.state}${slots}${worker.note ? `, ${worker.note}` : ""}`;
 }
 
-const place = (i, n, radius) => {
+const position = (i, n, radius) => {
   const angle = 2 * Math.PI * i / n - Math.PI / 2;
   return [MIDDLE + radius * Math.cos(angle), MIDDLE + radius * Math.sin(angle)];
 };
@@ -29,55 +29,55 @@ const place = (i, n, radius) => {
 function ring() {
   const names = job.ring ?? [], workers = names.map(name => job.workers?.[name] ?? { state: "starting" });
   const { world = {}, live } = job, spares = world.spares ?? 0;
-  const crew = names.length ? count(names.length - spares, "worker") + (spares ? ` and ${count(spares, "spare")}` : "") : "";
-  const caption = !live ? "nobody trains now" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? `generation ${world.generation}` : "no world yet";
-  const looks = JSON.stringify([names, workers.map((w, i) => [look(w, names[i]), w.phase, w.slots, w.slot_seconds, w.note]), caption, crew]);
-  if (looks === drawn) return;
-  drawn = looks;
-  const shapes = names.length > NAMED ? many(names, workers) : few(names, workers);
+  const headcount = names.length ? count(names.length - spares, "worker") + (spares ? ` and ${count(spares, "spare")}` : "") : "";
+  const caption = !live ? "not running" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? `generation ${world.generation}` : "waiting for workers";
+  const signature = JSON.stringify([names, workers.map((w, i) => [statusOf(w, names[i]), w.phase, w.slots, w.slot_seconds, w.note]), caption, headcount]);
+  if (signature === drawn) return;
+  drawn = signature;
+  const shapes = names.length > MAX_LABELED ? largeRing(names, workers) : smallRing(names, workers);
   const text = draw("text", { x: MIDDLE, y: MIDDLE - 6, class: "large" }, live || names.length ? number(names.length - spares) : "–");
-  const what = draw("text", { x: MIDDLE, y: MIDDLE + 16, class: "soft" }, names.length - spares === 1 ? "worker" : "workers");
-  const trouble = workers.filter(inTrouble).length;
-  const label = `Ring of ${crew || "no workers"}${trouble ? `, ${trouble} in trouble` : ""}; the table of workers has the same`;
+  const unit = draw("text", { x: MIDDLE, y: MIDDLE + 16, class: "soft" }, names.length - spares === 1 ? "worker" : "workers");
+  const unhealthy = workers.filter(isUnhealthy).length;
+  const label = `Ring of ${headcount || "no workers"}${unhealthy ? `, ${unhealthy} unhealthy` : ""}. See the Workers table for details.`;
   $("ring").replaceChildren(
-    draw("svg", { viewBox: names.length > NAMED ? `0 0 ${SIZE} ${SIZE}` : `-90 0 ${SIZE + 180} ${SIZE}`, role: "img", "aria-label": label }, ...shapes, text, what),
-    make("figcaption", {}, caption, names.length > NAMED ? ". Long spokes are slow workers" : ""));
+    draw("svg", { viewBox: names.length > MAX_LABELED ? `0 0 ${SIZE} ${SIZE}` : `-90 0 ${SIZE + 180} ${SIZE}`, role: "img", "aria-label": label }, ...shapes, text, unit),
+    make("figcaption", {}, caption, names.length > MAX_LABELED ? ". Longer spokes indicate slower workers." : ""));
 }
 
-function few(names, workers) {
+function smallRing(names, workers) {
   const n = names.length, radius = 108, shapes = [];
   for (let i = 0; n > 1 && i < n; i++) {
-    const next = (i + 1) % n, [x1, y1] = place(i, n, radius), [x2, y2] = place(next, n, radius);
-    const broken = [workers[i], workers[next]].some(w => w.phase === "mend" || inTrouble(w));
+    const next = (i + 1) % n, [x1, y1] = position(i, n, radius), [x2, y2] = position(next, n, radius);
+    const broken = [workers[i], workers[next]].some(w => w.phase === "recover" || isUnhealthy(w));
     shapes.push(draw("path", { class: broken ? "link broken" : "link", d: `M${x1} ${y1}A${radius} ${radius} 0 0 1 ${x2} ${y2}` }));
   }
   names.forEach((name, i) => {
-    const worker = workers[i], [x, y] = place(i, n, radius), [tx, ty] = place(i, n, radius + 24);
-    const side = tx > MIDDLE + 40 ? "start" : tx < MIDDLE - 40 ? "end" : "middle"; // a long name leads away from the ring
-    shapes.push(draw("g", {}, draw("title", {}, said(name, worker)),
-      draw("circle", { class: "worker", "data-look": look(worker, name), cx: x, cy: y, r: 15 }),
+    const worker = workers[i], [x, y] = position(i, n, radius), [tx, ty] = position(i, n, radius + 24);
+    const side = tx > MIDDLE + 40 ? "start" : tx < MIDDLE - 40 ? "end" : "middle"; // Long names extend away from the ring.
+    shapes.push(draw("g", {}, draw("title", {}, describe(name, worker)),
+      draw("circle", { class: "worker", "data-status": statusOf(worker, name), cx: x, cy: y, r: 15 }),
       draw("text", { class: "slots", x, y }, worker.slots ? String(worker.slots) : ""), draw("text", { x: tx, y: ty, "text-anchor": side }, name)));
   });
   return shapes;
 }
 
-function many(names, workers) {
+function largeRing(names, workers) {
   const times = workers.map(w => w.slot_seconds ?? 0).filter(Boolean).sort((a, b) => a - b);
-  const usual = times[times.length >> 1] || 1, inner = 92;
+  const median = times[times.length >> 1] || 1, inner = 92;
   const width = Math.min(Math.max(2 * Math.PI * inner / names.length * .62, .45), 6);
-  const there = new Set(names);
-  for (const name of spokes.keys()) if (!there.has(name)) spokes.delete(name);
+  const present = new Set(names);
+  for (const name of spokes.keys()) if (!present.has(name)) spokes.delete(name);
   return names.map((name, i) => {
-    const worker = workers[i], looks = look(worker, name);
-    const length = Math.min(Math.max((worker.slot_seconds ?? usual) / usual, .3), 3.2) * 18;
-    const key = `${i} ${names.length} ${looks} ${length.toFixed(1)}`;
+    const worker = workers[i], status = statusOf(worker, name);
+    const length = Math.min(Math.max((worker.slot_seconds ?? median) / median, .3), 3.2) * 18;
+    const key = `${i} ${names.length} ${status} ${length.toFixed(1)}`;
     let line = spokes.get(name);
     if (!line) spokes.set(name, line = draw("line", { class: "worker" }, draw("title")));
     if (line.key !== key) {
       line.key = key;
-      const [x1, y1] = place(i, names.length, inner), [x2, y2] = place(i, names.length, inner + length);
-      set(line, { x1, y1, x2, y2, "data-look": looks, "stroke-width": looks === "active" ? width : Math.max(width, 2) });
-      say(line.firstChild, said(name, worker));
+      const [x1, y1] = position(i, names.length, inner), [x2, y2] = position(i, names.length, inner + length);
+      set(line, { x1, y1, x2, y2, "data-status": status, "stroke-width": status === "active" ? width : Math.max(width, 2) });
+      setText(line.firstChild, describe(name, worker));
     }
     return line;
   });

@@ -1,25 +1,29 @@
-// The time line: loss, speed and workers over one time axis, and above it every change of the world.
+// The timeline: loss, throughput and worker count on a shared time axis, with a marker for each membership change.
 
 import { Chart } from "./charts.js";
-import { curves, onCurves, show, shown } from "./chart_data.js";
-import { open, opened } from "./change_details.js";
-import { $, count, keep, make, number, seconds, set, short } from "./elements.js";
+import { curves, onCurves, show, visibleRange } from "./chart_data.js";
+import { open, selectedGeneration } from "./change_details.js";
+import { $, count, syncChildren, make, number, seconds, set, short } from "./elements.js";
 import { job, on } from "./job_state.js";
 
-const CLOSE = 22; // pixels between two marks, below which they are one
+const MIN_SPACING = 24; // Minimum number of pixels between two markers in the same row.
+const MAX_ROWS = 4;
 const RANGES = [["10 min", 600], ["1 h", 3600], ["1 day", 86400], ["all", 0]];
-const COLOURS = { lost: "lost", paused: "lost", joined: "joined", began: "joined" };
-const SAID = {
-  waits: "waits for workers", lost: "lost", paused: "paused", joined: "joined", began: "begun", left: "left", linked: "linked again", ended: "ended",
+const COLORS = { lost: "lost", paused: "lost", joined: "joined", started: "joined" };
+const LABELS = {
+  waiting: "waiting for workers", lost: "worker lost", paused: "paused", joined: "worker joined", started: "started",
+  left: "worker left", rebuilt: "ring rebuilt", finished: "finished",
 };
 let chosen = 0;
 
-const common = { window: shown, zoom, group: "time", over: rules };
+const common = { window: visibleRange, zoom, group: "time", over: drawChangeLines };
 const charts = {
   loss: new Chart($("charts"), { ...common, title: "loss", height: 210, axis: false }),
   rate: new Chart($("charts"), { ...common, title: "samples/s", height: 100, axis: false, zero: true, steps: -1, format: v => number(v, v && v < 10 ? 1 : 0) }),
   workers: new Chart($("charts"), {
-    ...common, title: "workers", height: 96, zero: true, steps: 1, whole: true, format: v => number(v), resized: () => marks(),
+    ...common, title: "workers", height: 96, zero: true, steps: 1, integer: true, format: v => number(v),
+    // uPlot updates its scales asynchronously, so the marker positions are valid only once it has drawn.
+    over: plot => { drawChangeLines(plot); marks(); },
   }),
 };
 
@@ -30,56 +34,61 @@ function zoom(from, to) {
 }
 
 function ranges() {
-  const whole = (job.newest ?? 0) - (job.trains || job.began || 0);
-  const fit = RANGES.filter(([, length]) => !length || length < whole);
-  const choice = chosen === null ? [...fit, ["back to all", 0]] : fit;
+  const duration = (job.latest ?? 0) - (job.training_started || job.started || 0);
+  const fit = RANGES.filter(([, length]) => !length || length < duration);
+  const choice = chosen === null ? [...fit, ["reset zoom", 0]] : fit;
   $("range").replaceChildren(...(choice.length < 2 ? [] : choice.filter(([name]) => chosen !== null || name !== "all")).map(([name, length]) =>
     make("button", { type: "button", "aria-pressed": chosen === length, click: () => { chosen = length; show(length); ranges(); } }, name)));
 }
 
 const columns = curve => [curve.time, curve.mean, ...(curve.low ? [curve.low, curve.high] : [])];
 
-function curvesCame() {
+function updateCharts() {
   charts.loss.set(columns(curves.loss));
   charts.rate.set([curves.rate.time, curves.rate.mean]);
-  // a number of workers holds until it changes: up to now
-  const { time, mean } = curves.workers, end = Math.min(job.newest ?? 0, shown()[1]);
+  // The worker count is a step function, so extend its last value to the latest event.
+  const { time, mean } = curves.workers, end = Math.min(job.latest ?? 0, visibleRange()[1]);
   charts.workers.set(time.length && time.at(-1) < end ? [[...time, end], [...mean, mean.at(-1)]] : [time, mean]);
-  marks();
 }
 
-/** The changes in sight; those that would lie on each other are one group. */
+/** Lay out the visible changes. Close markers are stacked in rows, and are merged only when all rows are occupied. */
 function groups() {
-  const plot = charts.workers.plot, found = [];
+  const plot = charts.workers.plot, found = [], lastInRow = [];
   if (!plot) return found;
-  const [from, to] = shown(), edge = plot.bbox.left / devicePixelRatio;
+  const [from, to] = visibleRange(), edge = plot.bbox.left / devicePixelRatio;
   for (const [generation, change] of Object.entries(job.changes ?? {})) {
     if (change.time < from - 1 || change.time > to + 1) continue;
     const x = edge + Math.min(Math.max(plot.valToPos(change.time, "x"), 0), plot.bbox.width / devicePixelRatio);
-    const near = found.at(-1), one = { generation, ...change };
-    if (near && x - near.x < CLOSE) near.changes.push(one);
-    else found.push({ x, changes: [one] });
+    const entry = { generation, ...change };
+    const free = lastInRow.findIndex(group => x - group.x >= MIN_SPACING), row = free < 0 ? lastInRow.length : free;
+    if (row >= MAX_ROWS) found.at(-1).changes.push(entry);
+    else found.push(lastInRow[row] = { x, row, changes: [entry] });
   }
   return found;
 }
 
-const gravest = changes => ["lost", "paused", "linked", "joined", "left", "ended", "began", "waits"].find(kind => changes.some(c => c.kind === kind));
+const mostSevere = changes => ["lost", "paused", "rebuilt", "joined", "left", "finished", "started", "waiting"].find(kind => changes.some(c => c.kind === kind));
 
 function marks() {
-  const seen = groups();
-  keep($("marks"), seen, group => group.changes[0].generation,
-    ({ changes }) => JSON.stringify([changes, changes.some(c => c.generation === opened())]), ({ changes }) => {
+  const visible = groups();
+  syncChildren($("marks"), visible, group => group.changes[0].generation,
+    ({ changes }) => JSON.stringify([changes, changes.some(c => c.generation === selectedGeneration())]), ({ changes }) => {
       const [first] = changes;
       const took = first.recovered === undefined ? "" : `, next step after ${seconds(first.recovered)}`;
-      const said = changes.length > 1 ? `${count(changes.length, "change")}, the first: ${first.reason}` : `${SAID[first.kind]}: ${first.reason}${took}`;
+      const label = changes.length > 1 ? `${count(changes.length, "membership change")}, starting with: ${first.reason}` : `${LABELS[first.kind]}: ${first.reason}${took}`;
       return make("button", {
-        type: "button", "data-act": "change", "data-kind": gravest(changes), "data-count": changes.length > 1 ? changes.length : null, "aria-label": said, title: said,
-        "aria-expanded": changes.some(c => c.generation === opened()), "aria-controls": "change",
-        click: () => { open(changes, gravest(changes)); marks(); }, keydown: step,
+        type: "button", "data-act": "change", "data-kind": mostSevere(changes), "data-count": changes.length > 1 ? changes.length : null, "aria-label": label, title: label,
+        "aria-expanded": changes.some(c => c.generation === selectedGeneration()), "aria-controls": "change",
+        click: () => { open(changes, mostSevere(changes)); marks(); }, keydown: step,
       });
     });
-  seen.forEach(({ x }, i) => { $("marks").children[i].style.left = `${x}px`; });
-  const places = [...$("marks").children]; // one stop for the tab key, arrows for the rest
+  visible.forEach(({ x, row }, i) => {
+    const { style } = $("marks").children[i];
+    style.left = `${x}px`;
+    style.setProperty("--row", row);
+  });
+  $("marks").style.setProperty("--rows", Math.max(0, ...visible.map(group => group.row)) + 1);
+  const places = [...$("marks").children]; // The markers are a single tab stop, and the arrow keys move between them.
   const stop = places.includes(document.activeElement) ? document.activeElement : places.at(-1);
   places.forEach(button => set(button, { tabindex: button === stop ? 0 : -1 }));
 }
@@ -94,16 +103,16 @@ function step(event) {
   next.focus();
 }
 
-/** A fine line through the chart where the world changed. */
-function rules(plot) {
-  const { ctx, bbox } = plot, [from] = shown(), style = getComputedStyle(document.documentElement);
+/** Draw a vertical line through a chart at each membership change. */
+function drawChangeLines(plot) {
+  const { ctx, bbox } = plot, [from] = visibleRange(), style = getComputedStyle(document.documentElement);
   ctx.save();
   ctx.lineWidth = devicePixelRatio;
   for (const [generation, change] of Object.entries(job.changes ?? {})) {
     const x = Math.round(plot.valToPos(change.time, "x", true)) + .5;
     if (change.time < from || x > bbox.left + bbox.width) continue;
-    ctx.strokeStyle = style.getPropertyValue(`--${COLOURS[change.kind] ?? "idle"}`);
-    ctx.globalAlpha = generation === opened() ? 1 : .4;
+    ctx.strokeStyle = style.getPropertyValue(`--${COLORS[change.kind] ?? "idle"}`);
+    ctx.globalAlpha = generation === selectedGeneration() ? 1 : .4;
     ctx.beginPath();
     ctx.moveTo(x, bbox.top);
     ctx.lineTo(x, bbox.top + bbox.height);
@@ -112,5 +121,5 @@ function rules(plot) {
   ctx.restore();
 }
 
-onCurves(curvesCame);
-on(["changes", "newest"], () => { ranges(); marks(); Object.values(charts).forEach(chart => chart.plot?.redraw(false)); });
+onCurves(updateCharts);
+on(["changes", "latest"], () => { ranges(); Object.values(charts).forEach(chart => chart.plot?.redraw(false)); });

@@ -1,48 +1,48 @@
-// Workers and nodes as tables: who needs attention comes first, and of a thousand only as many as one can read.
+// The tables of workers and nodes. Unhealthy workers are listed first, and long tables are truncated.
 
 import { drain } from "./actions.js";
-import { $, bytes, make, number, say, seconds, short, table } from "./elements.js";
+import { $, bytes, make, number, setText, seconds, short, table } from "./elements.js";
 import { job, on } from "./job_state.js";
 import { output } from "./output.js";
-import { inTrouble, look } from "./ring.js";
+import { isUnhealthy, statusOf } from "./ring.js";
 
-const SHOWN = 30;
-const inOrder = new Intl.Collator("en", { numeric: true }).compare; // node2 before node10
+const MAX_ROWS = 30;
+const inOrder = new Intl.Collator("en", { numeric: true }).compare; // Sorts node2 before node10.
 let all = false;
 
-/** What tells whether a text has all the words that somebody looks for. */
-function finder() {
+/** Return a predicate that tests whether a text contains all the words in the search box. */
+function searchFilter() {
   const words = $("find").value.toLowerCase().split(/\s+/).filter(Boolean);
   return text => !words.length || words.every(word => text.toLowerCase().includes(word));
 }
 
-/** One that has ended as it should while the job goes on is no news. */
-const counts = (worker, member) => worker.state !== "finished" || !job.live || member;
+/** While the job is running, workers that finished normally and left the ring are hidden. */
+const isListed = (worker, member) => worker.state !== "finished" || !job.live || member;
 
 const button = (name, label, click) => make("button", { type: "button", "data-act": name, "aria-label": label, click }, name);
 
 function workers() {
-  const found = finder(), place = new Map((job.ring ?? []).map((name, i) => [name, i]));
-  const weight = ([name, w]) => (inTrouble(w) ? 0 : look(w, name) === "active" ? 2 : 1) * 1e6 + (place.get(name) ?? 1e5);
+  const matches = searchFilter(), place = new Map((job.ring ?? []).map((name, i) => [name, i]));
+  const weight = ([name, w]) => (isUnhealthy(w) ? 0 : statusOf(w, name) === "active" ? 2 : 1) * 1e6 + (place.get(name) ?? 1e5);
   const rows = Object.entries(job.workers ?? {})
-    .filter(([name, w]) => counts(w, place.has(name)) && found(`${name} ${w.node ?? ""} ${w.state}`))
+    .filter(([name, w]) => isListed(w, place.has(name)) && matches(`${name} ${w.node ?? ""} ${w.state}`))
     .sort((a, b) => weight(a) - weight(b) || inOrder(a[0], b[0]));
-  const shown = all ? rows : rows.slice(0, SHOWN);
+  const shown = all ? rows : rows.slice(0, MAX_ROWS);
   table($("workers"), [
     ["worker", ([name]) => name],
     ["node", ([, w]) => w.node],
-    ["state", ([, w]) => [w.stuck || w.state + (w.phase ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), inTrouble(w) ? "lost" : null]],
+    ["state", ([, w]) => [w.stuck || w.state + (w.phase ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
     ["slots", ([, w]) => number(w.slots), "number"],
-    ["a slot takes", ([, w]) => seconds(w.slot_seconds), "number"],
+    ["time per slot", ([, w]) => seconds(w.slot_seconds), "number"],
     ["memory", ([, w]) => bytes(w.memory), "number"],
-    ["", ([, w]) => w.silent ? [`silent for ${seconds(w.silent)}`, "warn"] : [w.note ?? "", "soft"]],
+    ["", ([, w]) => w.silent ? [`no heartbeat for ${seconds(w.silent)}`, "warn"] : [w.note ?? "", "soft"]],
     ["", ([name, w]) => make("span", {}, button("output", `output of ${name}`, () => output(name)),
       job.live && place.has(name) && w.state !== "leaving" && button("drain", `drain ${name}`, () => drain(name))), "number"],
   ], shown, ([name]) => name);
   const rest = rows.length - shown.length;
   const more = $("more-workers");
   more.hidden = !rest && !all && rows.length > 0;
-  if (!rows.length) say(more, "none");
+  if (!rows.length) setText(more, "No workers found.");
   else if (!more.hidden) {
     const text = all ? "show fewer" : `show ${number(rest)} more`;
     if (more.textContent !== text) more.replaceChildren(make("button", { type: "button", click: () => { all = !all; workers(); } }, text));
@@ -50,12 +50,12 @@ function workers() {
 }
 
 function nodes() {
-  const found = finder(), rows = Object.entries(job.nodes ?? {}).filter(([name, node]) => found(`${name} ${node.host ?? ""}`))
-    .sort(([a, x], [b, y]) => y.up - x.up || inOrder(a, b)).slice(0, all ? undefined : SHOWN);
+  const matches = searchFilter(), rows = Object.entries(job.nodes ?? {}).filter(([name, node]) => matches(`${name} ${node.host ?? ""}`))
+    .sort(([a, x], [b, y]) => y.up - x.up || inOrder(a, b)).slice(0, all ? undefined : MAX_ROWS);
   table($("nodes"), [
     ["node", ([name]) => name],
     ["host", ([, n]) => n.host],
-    ["state", ([, n]) => n.silent ? [`silent for ${seconds(n.silent)}`, "lost"] : n.up ? "up" : [`left${n.left ? `: ${n.left}` : ""}`, "soft"]],
+    ["state", ([, n]) => n.silent ? [`no heartbeat for ${seconds(n.silent)}`, "lost"] : n.up ? "up" : [`left${n.left ? `: ${n.left}` : ""}`, "soft"]],
     ["workers", ([, n]) => number(n.workers), "number"],
     ["load", ([, n]) => short(n.load, 2), "number"],
     ["free memory", ([, n]) => bytes(n.memory_free), "number"],

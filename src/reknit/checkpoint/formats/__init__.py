@@ -1,1 +1,1 @@
-"""Training state as state dicts, and in the files of others: safetensors, torch's, Hugging Face's folders, DCP's."""
+"""Converts training state to and from state dicts and the safetensors, torch, Hugging Face and DCP formats."""

@@ -1,4 +1,4 @@
-"""A checkpoint in the files of others: safetensors, torch's, a folder of Hugging Face's, one of DCP's."""
+"""Exports a checkpoint as a safetensors file, a torch file, a Hugging Face directory or a DCP directory."""
 
 from __future__ import annotations
 
@@ -27,55 +27,70 @@ Form = Literal["safetensors", "pt", "hf", "dcp"]
 FORMS: tuple[Form, ...] = get_args(Form)
 ALL = "all"
 _SUFFIXES: dict[str, Form] = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt", ".bin": "pt", ".ckpt": "pt"}
-_OTHERS = (".onnx", ".gguf", ".h5", ".npz", ".pkl")  # what nobody means as the name of a folder
+_UNSUPPORTED_SUFFIXES = (
+    ".onnx",
+    ".gguf",
+    ".h5",
+    ".npz",
+    ".pkl",
+)  # Unsupported formats, not to be mistaken for directory names.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Exported:
-    """What was written."""
+    """The result of exporting a checkpoint, including the output path and format."""
 
-    checkpoint: str  # its id
+    checkpoint: str  # ID of the exported checkpoint.
     step: int
-    path: Path  # file or folder
+    path: Path  # The output file or directory.
     form: Form
-    what: str  # name of the model, or `all`
-    finite: bool  # False: a weight in it is NaN or Inf
-    left_out: tuple[str, ...]  # what else the checkpoint holds; with the reason, if it could not go along
+    what: str  # Name of the exported model, or `all`.
+    finite: bool  # False if any weight is NaN or Inf.
+    left_out: tuple[str, ...]  # Objects that were not exported, with the reason if the format cannot store them.
 
 
 def form_of(to: Path, form: str | None, what: str) -> Form:
-    """The form that is asked for; by default a file's name tells it, and a folder is one of Hugging Face's.
+    """Return the format in which to export a checkpoint to the path `to`.
+
+    Unless `form` specifies the format, it is inferred from the file extension. Any other path is treated as a Hugging
+    Face directory.
 
     Raises:
-        UsageError: it is not known, or cannot hold what is asked for; or something of that name is there.
+        UsageError: If the format is unknown or cannot store the objects that `what` selects, or if `to` already exists.
     """
     found = form or _SUFFIXES.get(to.suffix, "hf")
-    if found not in FORMS or (form is None and to.suffix in _OTHERS):
-        raise UsageError(f"{form or to.name}: this form is not written", hint=f"--format {'|'.join(FORMS)}")
+    if found not in FORMS or (form is None and to.suffix in _UNSUPPORTED_SUFFIXES):
+        raise UsageError(f"unsupported export format: {form or to.name}", hint=f"use --format {'|'.join(FORMS)}")
     if what == ALL and found in ("safetensors", "hf"):
-        raise UsageError("this form holds the weights of one model", hint="all goes into a .pt file, or --format dcp")
+        raise UsageError(
+            "this format can store only the weights of one model",
+            hint="to export everything, use a .pt file or --format dcp",
+        )
     if to.exists() and not (to.is_dir() and not any(to.iterdir())):
-        raise UsageError(f"{to} is there already", hint="remove it, or choose another name")
+        raise UsageError(f"{to} already exists", hint="remove it, or choose another name")
     return found
 
 
 def read(path: Path, what: str) -> Restored:
-    """Read as much of a checkpoint as is wanted; a `CheckpointError` if it is damaged."""
+    """Read the parts of a checkpoint that are needed for an export.
+
+    `what` is the name of a model, or `"all"`. Raises `CheckpointError` if the checkpoint is damaged.
+    """
     return read_checkpoint(path, None if what == ALL else of_modules)
 
 
 def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Exported:
-    """Write what `read` has read to a file or folder that is not there yet, whole or not at all.
+    """Atomically write a checkpoint's contents to a new file or directory.
 
     Args:
-        restored: the checkpoint.
-        to: file or folder.
-        form: what `form_of` gave.
-        what: `model`: the one that is tracked under that name, or the only one; another one's name; `all`: also
-            optimizers and everything else that was tracked.
+        restored: The checkpoint, as returned by `read`.
+        to: The output file or directory.
+        form: The output format, as returned by `form_of`.
+        what: Name of the tracked model to export. `model` also selects the only model, whatever its name. `all` exports
+            every tracked object, including optimizers.
 
     Raises:
-        UsageError: there is no such model, or the form cannot hold it.
+        UsageError: If the model does not exist or the format cannot store it.
     """
     state, left_out = state_dicts(restored, modules_only=what != ALL)
     if what != ALL:
@@ -86,22 +101,22 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
             if name != what and not name.startswith("reknit_")
         ]
         state = {name: state[what][original] for original, name in plain(state[what]).items()}
-    with _whole(to) as temp:
+    with _atomic_output(to) as temp:
         if form == "dcp":
             _write_dcp(temp, state if what == ALL else {MODEL: state})
         elif form == "pt":
-            torch.save(_readable(state, left_out), temp)
+            torch.save(_loadable_entries(state, left_out), temp)
         elif form == "hf":
-            _write_folder(temp, state, configurations(restored.layout).get(what, {}))
+            _write_hf_directory(temp, state, configurations(restored.layout).get(what, {}))
         else:
             _write_safetensors(temp, state)
-    of = restored.manifest
-    return Exported(of.checkpoint, of.step, to, form, what, of.finite, tuple(left_out))
+    manifest = restored.manifest
+    return Exported(manifest.checkpoint, manifest.step, to, form, what, manifest.finite, tuple(left_out))
 
 
 @contextlib.contextmanager
-def _whole(to: Path) -> Iterator[Path]:
-    """A place beside `to`, which gets that name when everything in it is on disk; nothing is left of a failure."""
+def _atomic_output(to: Path) -> Iterator[Path]:
+    """Yield a temporary path, then fsync it and rename it to `to`. On failure, the temporary path is removed."""
     make_directory(to.absolute().parent)
     temp = to.with_name(f".{to.name}.{os.getpid()}{TEMP_SUFFIX}")
     try:
@@ -125,73 +140,82 @@ def _sync(path: Path) -> None:
 
 
 def _write_safetensors(file: Path, state: Mapping[str, Any], *, once: bool = False) -> None:
-    """Write tensors by name; tied ones under each of their names, unless each is wanted only `once`."""
+    """Write named tensors to a safetensors file. Tied tensors are stored under each name unless `once` is set."""
     tensors: dict[str, torch.Tensor] = {}
     seen: set[int] = set()
-    for name, one in state.items():
-        if not isinstance(one, torch.Tensor):
-            raise UsageError(f"{name} is no tensor: safetensors cannot hold it", hint="write a .pt file")
-        if id(one) not in seen:
-            tensors[name] = one
+    for name, item in state.items():
+        if not isinstance(item, torch.Tensor):
+            raise UsageError(
+                f"{name} is not a tensor and cannot be stored in a safetensors file",
+                hint="export to a .pt file instead",
+            )
+        if id(item) not in seen:
+            tensors[name] = item
         elif not once:
-            tensors[name] = one.clone()
-        seen.add(id(one))
+            tensors[name] = item.clone()
+        seen.add(id(item))
     try:
-        save_file(tensors, file, {"format": "pt"})  # transformers reads no file without this word
-        file.chmod(0o644)  # it is written for the owner alone
+        save_file(tensors, file, {"format": "pt"})  # transformers requires this metadata.
+        file.chmod(0o644)  # safetensors creates the file readable only by its owner.
     except (KeyError, ValueError) as error:
-        raise UsageError(f"safetensors cannot hold these weights: {error}", hint="write a .pt file") from error
+        raise UsageError(
+            f"failed to store the weights as safetensors: {error}", hint="export to a .pt file instead"
+        ) from error
 
 
-def _write_folder(folder: Path, state: Mapping[str, Any], config: Mapping[str, str]) -> None:
+def _write_hf_directory(directory: Path, state: Mapping[str, Any], config: Mapping[str, str]) -> None:
     if not config:
         raise UsageError(
-            "the model has no configuration of Hugging Face's, or has adapters: `from_pretrained` could not read it",
-            hint="write model.safetensors; or in a script: model.load_state_dict(reknit.load(…)['model']), "
-            "model.save_pretrained(…)",
+            "cannot export for `from_pretrained`: the model has no Hugging Face configuration, or it uses adapters",
+            hint="export to model.safetensors, or call model.load_state_dict(reknit.load(…)['model']) and then "
+            "model.save_pretrained(…) in a script",
         )
     if others := config.keys() - {"config.json", "generation_config.json"}:
         raise UsageError(
-            f"the checkpoint would have {others.pop()!r} written: reknit has not made it so",
-            hint="find out who could write to its folder; model.safetensors takes nothing of it but the weights",
+            f"the checkpoint contains the unexpected configuration file {others.pop()!r} and may have been "
+            "tampered with",
+            hint="check who has write access to the checkpoint; exporting to model.safetensors writes only the weights",
         )
-    folder.mkdir()
-    _write_safetensors(folder / "model.safetensors", state, once=True)
+    directory.mkdir()
+    _write_safetensors(directory / "model.safetensors", state, once=True)
     for name, text in config.items():
-        (folder / name).write_text(text, encoding="utf-8")
+        (directory / name).write_text(text, encoding="utf-8")
 
 
-def _write_dcp(folder: Path, state: Mapping[str, Any]) -> None:
-    from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415 - takes a second
+def _write_dcp(directory: Path, state: Mapping[str, Any]) -> None:
+    from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415 - slow import
 
-    with warnings.catch_warnings(action="ignore"):  # it warns of what `no_dist` says
-        save(dict(state), checkpoint_id=folder, no_dist=True)
+    with warnings.catch_warnings(action="ignore"):  # DCP warns about running without a process group.
+        save(dict(state), checkpoint_id=directory, no_dist=True)
 
 
-def _readable(state: Mapping[str, Any], left_out: list[str]) -> dict[str, Any]:
-    """Without what `torch.load(…, weights_only=True)` refuses: one such value, and it reads nothing of the file."""
-    fits = {}
+def _loadable_entries(state: Mapping[str, Any], left_out: list[str]) -> dict[str, Any]:
+    """Return a copy of `state` without the entries that `torch.load(weights_only=True)` would reject.
+
+    A message for each omitted entry is appended to `left_out`.
+    """
+    loadable = {}
     for name, value in state.items():
-        if found := _foreign(value, name):
-            left_out.append(f"{name}: {found}, which torch.load(…, weights_only=True) does not read")
+        if found := _find_unloadable(value, name):
+            left_out.append(f"{name}: {found}, which torch.load(…, weights_only=True) cannot load")
         else:
-            fits[name] = value
-    return fits
+            loadable[name] = value
+    return loadable
 
 
-_READ = (type(None), bool, int, float, complex, str, bytes, bytearray, torch.Size, torch.dtype, torch.device)
+_LOADABLE_TYPES = (type(None), bool, int, float, complex, str, bytes, bytearray, torch.Size, torch.dtype, torch.device)
 
 
-def _foreign(value: Any, path: str) -> str:
-    """The first thing in a value that is not read, in words; empty if all is."""
+def _find_unloadable(value: Any, path: str) -> str:
+    """Describe the first nested value that `torch.load(weights_only=True)` would reject, or return "" if none."""
     kind = type(value)
-    if isinstance(value, torch.Tensor) or kind in _READ:
+    if isinstance(value, torch.Tensor) or kind in _LOADABLE_TYPES:
         return ""
     parts: list[tuple[Any, Any]] = []
     if kind in (dict, collections.OrderedDict, collections.Counter):
-        parts = [(f"{path} (key)", key) for key in value] + [(f"{path}.{key}", one) for key, one in value.items()]
+        parts = [(f"{path} (key)", key) for key in value] + [(f"{path}.{key}", item) for key, item in value.items()]
     elif kind in (list, tuple, set):
-        parts = [(f"{path}.{number}", one) for number, one in enumerate(value)]
+        parts = [(f"{path}.{number}", item) for number, item in enumerate(value)]
     else:
         return f"{path} is a {kind.__module__}.{kind.__qualname__}"
-    return next((found for where, one in parts if (found := _foreign(one, where))), "")
+    return next((found for where, item in parts if (found := _find_unloadable(item, where))), "")

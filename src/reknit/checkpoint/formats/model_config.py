@@ -1,4 +1,4 @@
-"""What readers of a model need besides its weights: whether it was wrapped, and a configuration of Hugging Face's."""
+"""Model metadata that is needed for export: parallel wrappers and the Hugging Face configuration."""
 
 from __future__ import annotations
 
@@ -11,31 +11,32 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from reknit.runtime import _torch_compat
 
-_known: weakref.WeakKeyDictionary[torch.nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
+_cache: weakref.WeakKeyDictionary[torch.nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
 def is_parallel(module: torch.nn.Module) -> bool:
-    """True if all names in it begin with `module.`, which the model alone does not have."""
+    """Return whether the module is wrapped in DDP or DataParallel, which prefix its parameter names with `module.`."""
     return isinstance(_torch_compat.uncompiled(module), DistributedDataParallel | DataParallel)
 
 
 def config_files(module: torch.nn.Module) -> dict[str, str]:
-    """Name and text of the files, as `save_pretrained` writes them; none for other models, and for those with adapters.
+    """Return the names and contents of the configuration files that `save_pretrained` would write for a model.
 
-    Adapters are files of their own kind, and a folder without them would be read as a model with fresh layers.
+    The result is empty for models that are not from Hugging Face. It is also empty for models with adapters, which need
+    additional files and would otherwise be loaded with newly initialized layers.
     """
-    if module not in _known:  # made once: it takes milliseconds, and each checkpoint asks
+    if module not in _cache:  # Cached, because this takes milliseconds and every checkpoint needs it.
         try:
-            _known[module] = _config_files(module)
-        except Exception:  # noqa: BLE001 - it is no JSON, say: the state travels without it
-            _known[module] = {}
-    return _known[module]
+            _cache[module] = _config_files(module)
+        except Exception:  # noqa: BLE001 - for example, not JSON-serializable; save the state without it
+            _cache[module] = {}
+    return _cache[module]
 
 
 def _config_files(module: torch.nn.Module) -> dict[str, str]:
     model: Any = _torch_compat.uncompiled(module)
     model = model.module if is_parallel(model) else model
-    kinds = {kind.__name__ for kind in type(model).__mro__}  # without importing transformers
+    kinds = {kind.__name__ for kind in type(model).__mro__}  # Avoids importing transformers.
     if "PreTrainedModel" not in kinds or getattr(model, "peft_config", None):
         return {}
     about = json.loads(model.config.to_json_string(use_diff=False))

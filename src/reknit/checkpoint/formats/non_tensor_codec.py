@@ -1,12 +1,12 @@
-"""State dicts as bytes: every container and plain value by a closed table, tensors taken out, no pickle, no code run.
+"""Serializes state dicts without pickle, using a fixed table of supported types.
 
-`Encoder.encode(value, path)` turns a nested value into one that `wire.pack` can pack; each tensor or numpy array on the
-way is handed to `take` and only its number stays. `decode` is the reverse. A coded container is a list that begins
-with its tag; values that msgpack knows by itself stand as they are:
+`Encoder.encode(value, path)` converts a nested value into a structure that msgpack can pack. Each tensor or NumPy array
+is passed to the `take` callback and replaced by an index. `decode` reverses the conversion. A container is encoded as a
+list that starts with a type tag, and values that msgpack supports natively are left unchanged:
 
     {"lr": 0.1, 3: (t, None)}   ->   ["d", "lr", 0.1, 3, ["t", ["T", 0], None]]
 
-Types are matched exactly (`type(x) is int`): a subclass would come back as its base, which is not the same state.
+Types must match exactly (`type(x) is int`), because a subclass would be restored as its base class.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from reknit.checkpoint.tensor_layout import ITEM_BYTES
 from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import RESTART_MODE_HINT, StateError, WireError
 
-_DEEPEST = 60  # five Python frames a level, and the caller has frames of its own
+_MAX_DEPTH = 60  # Each level uses five Python frames, and the recursion limit must leave room for the caller.
 _FACTORIES: dict[str, Any] = {
     "None": None,
     "int": int,
@@ -41,57 +41,66 @@ _FACTORIES: dict[str, Any] = {
     "dict": dict,
     "set": set,
 }
-_SMALLEST, _LARGEST = -(2**63), 2**64 - 1
+_MIN_INT, _MAX_INT = -(2**63), 2**64 - 1
 _PLAIN = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
 _HINT = (
-    "let state_dict() return tensors, arrays, None, bool, int, float, str, bytes, dates, members of an Enum, in dict, "
-    "list, tuple, set"
+    "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, dates and Enum "
+    "members, nested in dicts, lists, tuples and sets"
 )
 
 
 @functools.cache
 def dtype_name(dtype: torch.dtype) -> str:
-    """Return torch's own name of a dtype without the `torch.`."""
+    """Return the name of a torch dtype without the `torch.` prefix."""
     return str(dtype).removeprefix("torch.")
 
 
 def dtype_named(name: str) -> torch.dtype:
-    """Return the torch dtype of a name in `ITEM_BYTES`. Raises StateError: not a name of a dtype that can travel."""
+    """Return the torch dtype with the given name. Raise `StateError` if the dtype is not supported."""
     dtype = getattr(torch, name, None) if name in ITEM_BYTES else None
     if not isinstance(dtype, torch.dtype):
-        raise StateError(f"dtype {name!r} is not known to torch {torch.__version__}")
+        raise StateError(f"dtype {name!r} is not supported with torch {torch.__version__}")
     return dtype
 
 
 def check_tensor(tensor: torch.Tensor, path: str) -> None:
-    """Check that a tensor's bits can travel; a `StateError` says why not."""
-    if type(tensor) not in _PLAIN:  # first: torch's instance checks of parameters take microseconds each
+    """Raise `StateError` if a tensor cannot be serialized as raw bytes."""
+    if type(tensor) not in _PLAIN:  # Fast path, because torch's isinstance checks for parameters are slow.
         if isinstance(tensor, (torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer)):
-            raise StateError(f"{path} has no shape yet", hint="run one forward pass of the lazy module before track()")
-        raise StateError(f"{path} is a {_type_name(tensor)}: only plain tensors can travel", hint=_HINT)
+            raise StateError(
+                f"{path} is an uninitialized parameter or buffer of a lazy module",
+                hint="run one forward pass of the lazy module before track()",
+            )
+        raise StateError(f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized", hint=_HINT)
     if tensor.is_meta:
         raise StateError(f"{path} is on the meta device and has no data", hint="materialize the module before track()")
     if tensor.layout != torch.strided or tensor.is_quantized or dtype_name(tensor.dtype) not in ITEM_BYTES:
         raise StateError(
-            f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot travel bit by bit",
+            f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot be serialized",
             hint=RESTART_MODE_HINT,
         )
 
 
 class Encoder:
-    """Encodes values, one a capture; `take` gets each tensor and its path, and returns a number for it."""
+    """Converts the values of a state dict to structures that msgpack can serialize, without using pickle.
+
+    Each tensor is passed to `take(tensor, path)`, which stores it and returns the index that replaces it.
+    """
 
     def __init__(self, take: Callable[[torch.Tensor, str], int]) -> None:
         self._take = take
         self._open: set[int] = set()
 
-    def encode(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return a kind reads best
-        """Return `value` in coded form; a `StateError` names the path and type of what cannot travel."""
+    def encode(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
+        """Convert a state dict value to a structure that msgpack can serialize.
+
+        Raises `StateError` if the value contains an unsupported type.
+        """
         kind = type(value)
         if value is None or kind is bool or kind is float or kind is bytes:
             return value
         if kind is int:
-            return value if _SMALLEST <= value <= _LARGEST else ["i", str(value)]
+            return value if _MIN_INT <= value <= _MAX_INT else ["i", str(value)]
         if kind is str:
             return value if _is_utf8(value) else ["u", value.encode("utf-8", "surrogatepass")]
         if isinstance(value, torch.Tensor):
@@ -105,30 +114,32 @@ class Encoder:
 
     def _array(self, value: np.ndarray[Any, Any], path: str) -> Any:
         if type(value) is not np.ndarray or value.dtype.kind in "OV":
-            raise StateError(f"{path} is a {_type_name(value)} of dtype {value.dtype}, which cannot travel", hint=_HINT)
-        whole = value if value.flags.c_contiguous and value.flags.writeable else value.copy(order="C")
-        raw = whole.reshape(-1).view(np.uint8) if whole.nbytes else np.empty(0, np.uint8)
+            raise StateError(
+                f"{path} is a {_type_name(value)} of dtype {value.dtype}, which cannot be serialized", hint=_HINT
+            )
+        contiguous = value if value.flags.c_contiguous and value.flags.writeable else value.copy(order="C")
+        raw = contiguous.reshape(-1).view(np.uint8) if contiguous.nbytes else np.empty(0, np.uint8)
         return ["N", value.dtype.str, list(value.shape), self._take(torch.from_numpy(raw), path)]
 
     def _container(self, value: Any, path: str) -> Any:
         if id(value) in self._open:
             raise StateError(f"{path} contains itself", hint=_HINT)
-        if len(self._open) >= _DEEPEST:
-            raise StateError(f"{path} is nested more than {_DEEPEST} deep")
+        if len(self._open) >= _MAX_DEPTH:
+            raise StateError(f"{path} is nested more than {_MAX_DEPTH} levels deep")
         self._open.add(id(value))
         try:
             return self._open_container(value, path)
         finally:
             self._open.discard(id(value))
 
-    def _open_container(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - the same
+    def _open_container(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
         kind = type(value)
         if kind is dict:
             return ["d", *self._pairs(value, path)]
         if kind is list or kind is tuple:
             return ["l" if kind is list else "t", *self._items(value, path)]
         if kind is set or kind is frozenset:
-            # sorted: strings iterate in another order in each process, and the skeleton shall be equal on all
+            # Sort, because set order differs between processes and all workers must produce the same encoding.
             return ["s" if kind is set else "f", *sorted(self._items(value, path), key=msgpack_codec.pack)]
         if kind is collections.OrderedDict:
             metadata = _torch_compat.state_dict_metadata(value)
@@ -141,41 +152,48 @@ class Encoder:
             for name, factory in _FACTORIES.items():
                 if value.default_factory is factory:
                     return ["dd", name, *self._pairs(value, path)]
-            raise StateError(f"{path} is a defaultdict of {value.default_factory!r}, which cannot travel", hint=_HINT)
-        raise StateError(f"{path} is a {_type_name(value)}, which cannot travel", hint=_HINT)
+            raise StateError(
+                f"{path} is a defaultdict of {value.default_factory!r}, which cannot be serialized", hint=_HINT
+            )
+        raise StateError(f"{path} is a {_type_name(value)}, which cannot be serialized", hint=_HINT)
 
     def _items(self, values: Iterable[Any], path: str) -> list[Any]:
         return [self.encode(value, f"{path}.{i}") for i, value in enumerate(values)]
 
     def _pairs(self, value: dict[Any, Any], path: str) -> list[Any]:
-        coded: list[Any] = []
+        encoded: list[Any] = []
         for key, item in value.items():
             if isinstance(key, torch.Tensor):
-                raise StateError(f"{path} has a tensor as a key, which cannot travel", hint=_HINT)
-            coded += (self.encode(key, f"{path} (key)"), self.encode(item, f"{path}.{key}"))
-        return coded
+                raise StateError(f"{path} has a tensor as a key, which cannot be serialized", hint=_HINT)
+            encoded += (self.encode(key, f"{path} (key)"), self.encode(item, f"{path}.{key}"))
+        return encoded
 
 
-def decode(coded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
-    """Return the value of a coded form; `tensor` gives a fresh one for its number. Other bytes are a `WireError`."""
-    if not isinstance(coded, list):
-        return coded
+def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
+    """Restore a state dict value that `Encoder.encode` produced, calling `tensor(index)` to get each tensor.
+
+    Raises `WireError` if the encoding is malformed.
+    """
+    if not isinstance(encoded, list):
+        return encoded
     try:
-        return _DECODERS[coded[0]](coded[1:], tensor)
+        return _DECODERS[encoded[0]](encoded[1:], tensor)
     except (StateError, WireError):
         raise
-    except Exception as error:  # anything may be wrong with foreign bytes; which constructor minds is of no interest
-        raise WireError(f"bad state skeleton ({type(error).__name__}: {error})") from error
+    except Exception as error:  # Malformed input can make any of the constructors raise.
+        raise WireError(f"malformed serialized state ({type(error).__name__}: {error})") from error
 
 
 def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.ndarray[Any, Any]:
     name, shape, number = rest
     dtype = np.dtype(name)
     if dtype.kind in "OV":
-        raise WireError(f"arrays of dtype {name} do not travel")
+        raise WireError(f"arrays of dtype {name} cannot be deserialized")
     raw = tensor(number).numpy()
     if math.prod(map(operator.index, shape)) * dtype.itemsize != raw.nbytes or not dtype.itemsize:
-        raise WireError(f"array of dtype {name} and shape {shape} does not fit {raw.nbytes} bytes")
+        raise WireError(
+            f"an array of dtype {name} and shape {shape} does not match the stored size of {raw.nbytes} bytes"
+        )
     array: np.ndarray[Any, Any] = np.empty(shape, dtype)
     if array.nbytes:
         array.reshape(-1).view(np.uint8)[...] = raw
@@ -185,7 +203,7 @@ def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.
 def _decode_scalar(rest: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
     dtype = np.dtype(rest[0])
     if dtype.kind in "OV":
-        raise WireError(f"numbers of dtype {dtype} do not travel")
+        raise WireError(f"scalars of dtype {dtype} cannot be deserialized")
     if dtype.itemsize == 0:
         return dtype.type()
     return np.frombuffer(rest[1], dtype=dtype, count=1)[0]
@@ -193,7 +211,7 @@ def _decode_scalar(rest: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
 
 def _decode_pairs(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> list[tuple[Any, Any]]:
     if len(rest) % 2:
-        raise WireError("a dict of the state skeleton has a key without a value")
+        raise WireError("a dict in the serialized state has a key without a value")
     return [(decode(rest[i], tensor), decode(rest[i + 1], tensor)) for i in range(0, len(rest), 2)]
 
 
@@ -232,7 +250,7 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
 }
 
 
-def _encode_atom(value: Any) -> list[Any] | None:  # noqa: PLR0911 - one return a kind reads best
+def _encode_atom(value: Any) -> list[Any] | None:  # noqa: PLR0911 - one return per type
     kind = type(value)
     if kind is complex:
         return ["x", value.real, value.imag]
@@ -263,7 +281,7 @@ def _encode_time(value: Any) -> list[Any] | None:
 
 
 def _encode_member(value: enum.Enum) -> list[Any] | None:
-    """A member of an enumeration, if it is found again by its name: not where the class was made in a function."""
+    """Encode an enum member, or return None if its class cannot be looked up by name, such as a local class."""
     kind = type(value)
     if _enumeration(kind.__module__, kind.__qualname__) is not kind or value.name not in kind.__members__:
         return None
@@ -271,16 +289,19 @@ def _encode_member(value: enum.Enum) -> list[Any] | None:
 
 
 def _enumeration(module: str, name: str) -> Any:
-    found: Any = sys.modules.get(module)  # nothing is imported for it: no code runs because a state says so
+    found: Any = sys.modules.get(module)  # Never import, so that loading a state cannot run code.
     for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part)  # a lazy module would import what it is asked for
+        found = getattr(found, "__dict__", {}).get(part)  # getattr on a lazy module could trigger an import.
     return found
 
 
 def _member(module: str, kind: str, name: str) -> Any:
     found = _enumeration(module, kind)
     if not (isinstance(found, type) and issubclass(found, enum.Enum)) or name not in found.__members__:
-        raise StateError(f"the state holds {module}.{kind}.{name}, which is not here", hint="import its module first")
+        raise StateError(
+            f"the state contains the enum member {module}.{kind}.{name}, which is not defined in this process",
+            hint="import the module that defines the enum before loading the state",
+        )
     return found[name]
 
 
@@ -289,7 +310,7 @@ def _is_utf8(text: str) -> bool:
         return True
     try:
         text.encode()
-    except UnicodeEncodeError:  # lone surrogates, as in file names that are not UTF-8
+    except UnicodeEncodeError:  # Lone surrogates, as in file names that are not valid UTF-8.
         return False
     return True
 
@@ -300,5 +321,5 @@ def _type_name(value: object) -> str:
 
 
 def size_of(shape: tuple[int, ...], dtype: str) -> int:
-    """Return the bytes of a tensor."""
+    """Return the size in bytes of a tensor with the given shape and dtype."""
     return math.prod(shape) * ITEM_BYTES[dtype]

@@ -1,4 +1,4 @@
-"""Weights out of whatever file there is, as groups of tensors: none of them is run, none is trusted."""
+"""Reads model weights from untrusted files in any supported format, without executing code from them."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ from .state_dicts import of_modules, state_dicts
 from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
-"""Path of a group in the file (`model`; empty for the file itself) -> its tensors by name."""
+"""Maps the path of each state dict in a file, such as `model` or "" for the top level, to its named tensors."""
 
 
 def read_weights(found: WeightFiles) -> Groups:
-    """Read all weights of a file or folder, on the CPU.
+    """Load all weights from a file or directory onto the CPU.
 
     Raises:
-        UsageError: it cannot be read, or holds no weights.
-        CheckpointError: a checkpoint of reknit's is damaged.
+        UsageError: If the path cannot be read or contains no weights.
+        CheckpointError: If the path is a damaged reknit checkpoint.
     """
     try:
         groups = dict(_groups(_read(found)))
     except (SafetensorError, OSError, EOFError, pickle.UnpicklingError, *MALFORMED) as error:
         first = str(error).partition("\n")[0]
         raise UsageError(
-            f"no weights can be read from {found.path}: {first}",
-            hint="save them as a state dict: torch.save(model.state_dict(), path)",
+            f"failed to read weights from {found.path}: {first}",
+            hint="save the weights as a state dict: torch.save(model.state_dict(), path)",
         ) from error
     if not groups:
-        raise UsageError(f"{found.path} holds no weights by name", hint="save them as model.state_dict()")
+        raise UsageError(f"{found.path} contains no named tensors", hint="save the result of model.state_dict()")
     return groups
 
 
@@ -49,71 +49,71 @@ def _read(found: WeightFiles) -> Mapping[Any, Any]:
         return state_dicts(read_checkpoint(fetch(found.path), of_modules), modules_only=True)[0]
     if found.form == "dcp":
         return _read_dcp(found.files[0].parent)
-    whole: dict[Any, Any] = {}
+    state: dict[Any, Any] = {}
     for file in found.files:
         if found.form == "safetensors":
             part = load_file(file)
         else:
             part = torch.load(file, map_location="cpu", weights_only=True)
         if not isinstance(part, Mapping):
-            raise ValueError(f"it holds a {type(part).__name__}, not tensors by name")  # noqa: TRY004 - told as the rest
-        whole |= part
-    return whole
+            raise ValueError(f"the file contains a {type(part).__name__} instead of a state dict")  # noqa: TRY004
+        state |= part
+    return state
 
 
 class _MetadataUnpickler(pickle.Unpickler):
-    """Makes the records that the index of a distributed checkpoint consists of, and nothing else."""
+    """A restricted unpickler that can create only the metadata classes of a distributed checkpoint (DCP)."""
 
     def find_class(self, module: str, name: str) -> Any:
-        if module.partition(".")[0] == "pathlib":  # where it was saved
+        if module.partition(".")[0] == "pathlib":  # The path that the checkpoint was saved to is not needed.
             return lambda *_: None
         is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
         if not is_dtype and name not in DCP_METADATA_GLOBALS.get(module, ()):
-            raise pickle.UnpicklingError(f"its .metadata would run {module}.{name}")
+            raise pickle.UnpicklingError(f"loading .metadata would call {module}.{name}, which is not allowed")
         return super().find_class(module, name)
 
 
 def _refuse_object(*_: object) -> None:
-    raise pickle.UnpicklingError("an object stands in the place of a tensor")
+    raise pickle.UnpicklingError("found a pickled object where a tensor was expected")
 
 
-def _read_dcp(folder: Path) -> Mapping[Any, Any]:
+def _read_dcp(directory: Path) -> Mapping[Any, Any]:
     from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner  # noqa: PLC0415
-    from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415 - takes a second
+    from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415 - slow import
     from torch.distributed.checkpoint.metadata import TensorStorageMetadata  # noqa: PLC0415
     from torch.distributed.checkpoint.state_dict_loader import load  # noqa: PLC0415
 
-    with (folder / ".metadata").open("rb") as file:
-        about = _MetadataUnpickler(file).load()
-    if any(type(name) is not str for name in about.state_dict_metadata):
-        raise pickle.UnpicklingError("its .metadata has names that are no text")
+    with (directory / ".metadata").open("rb") as file:
+        metadata = _MetadataUnpickler(file).load()
+    if any(type(name) is not str for name in metadata.state_dict_metadata):
+        raise pickle.UnpicklingError(".metadata contains keys that are not strings")
     planner: Any = DefaultLoadPlanner()
-    planner.load_bytes = _refuse_object  # torch's own unpickles it
-    reader: Any = FileSystemReader(folder)
-    reader.read_metadata = lambda *_, **__: about  # torch's own runs whatever the file says
-    paths = {name: (about.planner_data or {}).get(name, (name,)) for name in about.state_dict_metadata}
+    planner.load_bytes = _refuse_object  # torch's implementation would unpickle the bytes.
+    reader: Any = FileSystemReader(directory)
+    reader.read_metadata = lambda *_, **__: metadata  # torch's implementation uses an unrestricted unpickler.
+    paths = {name: (metadata.planner_data or {}).get(name, (name,)) for name in metadata.state_dict_metadata}
     flat = {
-        name: torch.empty(one.size, dtype=one.properties.dtype)
-        for name, one in about.state_dict_metadata.items()
-        # a number in the path: state of an optimizer
-        if isinstance(one, TensorStorageMetadata) and all(isinstance(key, str) for key in paths[name])
+        name: torch.empty(item.size, dtype=item.properties.dtype)
+        for name, item in metadata.state_dict_metadata.items()
+        # An integer in the path indicates optimizer state.
+        if isinstance(item, TensorStorageMetadata) and all(isinstance(key, str) for key in paths[name])
     }
-    with warnings.catch_warnings(action="ignore"):  # it warns of what `no_dist` says
+    with warnings.catch_warnings(action="ignore"):  # DCP warns about running without a process group.
         load(flat, storage_reader=reader, planner=planner, no_dist=True)
-    whole: dict[str, Any] = {}
+    state: dict[str, Any] = {}
     for name, tensor in flat.items():
         *outer, last = paths[name]
-        at = whole
+        at = state
         for key in outer:
             at = at.setdefault(key, {})
         at[last] = tensor
-    return whole
+    return state
 
 
 def _groups(value: Mapping[Any, Any], path: str = "") -> Iterator[tuple[str, dict[str, torch.Tensor]]]:
-    tensors = {name: one for name, one in value.items() if isinstance(name, str) and isinstance(one, torch.Tensor)}
+    tensors = {name: item for name, item in value.items() if isinstance(name, str) and isinstance(item, torch.Tensor)}
     if tensors:
         yield path, tensors
-    for name, one in value.items():
-        if isinstance(name, str) and isinstance(one, Mapping):
-            yield from _groups(one, f"{path}.{name}" if path else name)
+    for name, item in value.items():
+        if isinstance(name, str) and isinstance(item, Mapping):
+            yield from _groups(item, f"{path}.{name}" if path else name)

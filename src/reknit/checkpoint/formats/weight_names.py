@@ -1,7 +1,7 @@
-"""Which weights of a file are which of a model, by their names. Pure.
+"""Matches the tensor names in a weights file to the parameter names of a model.
 
-A model that was compiled or wrapped has other names than the model alone (`_orig_mod.0.weight`, `module.0.weight`):
-they are the same weights. Everything else must be there, and nothing else, as with `load_state_dict(strict=True)`.
+Prefixes added by `torch.compile` or parallel wrappers (`_orig_mod.0.weight`, `module.0.weight`) are ignored. Apart from
+that, the names must match exactly, as with `load_state_dict(strict=True)`.
 """
 
 from __future__ import annotations
@@ -11,62 +11,66 @@ from collections.abc import Callable, Collection, Mapping
 
 from reknit.runtime._torch_compat import WRAPPER_PREFIXES
 
-_AROUND = "module."  # DistributedDataParallel, DataParallel, AveragedModel
-COUNT = "n_averaged"  # a buffer of `torch.optim.swa_utils.AveragedModel` beside its copy of the model
-USUAL = ("model", "state_dict", "model_state_dict")  # what people call a model's weights in a file with more in it
+_MODULE_PREFIX = "module."  # Added by DistributedDataParallel, DataParallel and AveragedModel.
+COUNT = "n_averaged"  # The buffer that identifies a `torch.optim.swa_utils.AveragedModel`.
+COMMON_KEYS = ("model", "state_dict", "model_state_dict")  # Common keys for the model in a training checkpoint.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Match:
-    """How the weights of a file fit a model."""
+    """The result of matching a file's tensor names to a model."""
 
-    taken: Mapping[str, str]  # name in the model -> name in the file
-    missing: tuple[str, ...] = ()  # names in the model
-    unexpected: tuple[str, ...] = ()  # names in the file
+    taken: Mapping[str, str]  # Maps names in the model to names in the file.
+    missing: tuple[str, ...] = ()  # Names in the model that the file lacks.
+    unexpected: tuple[str, ...] = ()  # Names in the file that the model lacks.
 
     @property
     def whole(self) -> bool:
-        """True if each has its place."""
+        """Whether the weights file matches the model exactly, with no missing or unexpected keys."""
         return not (self.missing or self.unexpected)
 
 
 def without_wrapper(name: str, *, parallel: bool = False) -> str:
-    """The name that a weight has in the model alone; `parallel`: that was given to `DistributedDataParallel`."""
+    """Remove wrapper prefixes from a parameter name. Set `parallel` to also remove DDP's `module.` prefix."""
     for wrapper in WRAPPER_PREFIXES:
         name = name.replace(wrapper, "")
-    return name.removeprefix(_AROUND) if parallel else name
+    return name.removeprefix(_MODULE_PREFIX) if parallel else name
 
 
 def plain(names: Collection[str]) -> dict[str, str]:
-    """Each name, and the one that it has in the model alone; what belongs to an average itself is left out."""
+    """Map each state dict key to the corresponding key of the unwrapped model.
+
+    Prefixes such as `_orig_mod.` are removed, and the `n_averaged` buffer of an `AveragedModel` is omitted.
+    """
     found = {name: without_wrapper(name) for name in names}
-    if COUNT in found.values() and all(one == COUNT or one.startswith(_AROUND) for one in found.values()):
-        found = {name: one.removeprefix(_AROUND) for name, one in found.items() if one != COUNT}
+    if COUNT in found.values() and all(item == COUNT or item.startswith(_MODULE_PREFIX) for item in found.values()):
+        found = {name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items() if item != COUNT}
     return found
 
 
 def _bare(names: Collection[str]) -> dict[str, str]:
     found = plain(names)
-    while found and all(one.startswith(_AROUND) for one in found.values()):
-        found = {name: one.removeprefix(_AROUND) for name, one in found.items()}
+    while found and all(item.startswith(_MODULE_PREFIX) for item in found.values()):
+        found = {name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items()}
     return found
 
 
 def match(theirs: Collection[str], ours: Mapping[str, int]) -> Match:
-    """Match the names of a file with those of a model: as they are, else without what wrappers have put into them.
+    """Match a file's tensor names to a model's, either unchanged or with wrapper prefixes removed.
 
     Args:
-        theirs: names in the file.
-        ours: name in the model -> number of the tensor: tied ones have the same, and one of them is enough.
+        theirs: The names in the file.
+        ours: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file needs only one of their
+            names.
     """
-    as_it_is: Callable[[Collection[str]], dict[str, str]] = lambda names: {name: name for name in names}  # noqa: E731
-    found = [_match(rename(theirs), rename(ours), ours) for rename in (as_it_is, _bare)]
-    return min(found, key=lambda one: len(one.missing) + len(one.unexpected))
+    unchanged: Callable[[Collection[str]], dict[str, str]] = lambda names: {name: name for name in names}  # noqa: E731
+    found = [_match(rename(theirs), rename(ours), ours) for rename in (unchanged, _bare)]
+    return min(found, key=lambda item: len(item.missing) + len(item.unexpected))
 
 
 def _match(theirs: Mapping[str, str], ours: Mapping[str, str], numbers: Mapping[str, int]) -> Match:
-    there = {name: original for original, name in theirs.items()}
-    taken = {name: there[one] for name, one in ours.items() if one in there}
+    originals = {name: original for original, name in theirs.items()}
+    taken = {name: originals[item] for name, item in ours.items() if item in originals}
     by_number = {numbers[name]: original for name, original in taken.items()}
     taken = {name: taken.get(name) or by_number[numbers[name]] for name in ours if numbers[name] in by_number}
     used = set(taken.values())
@@ -78,24 +82,24 @@ def _match(theirs: Mapping[str, str], ours: Mapping[str, str], numbers: Mapping[
 
 
 def choose(found: Mapping[str, Match], name: str, *, alone: bool) -> str | None:
-    """Say which of a file's groups of weights are those of the model that is tracked as `name`; None: none of them.
+    """Return the path of the state dict in a file that belongs to the model `name`, or None if none matches.
 
     Args:
-        found: path of a group in the file (`model`, `ema`, empty for the file itself) -> how it fits.
-        name: what the script calls the model.
-        alone: no other model is trained; then the group may have another name.
+        found: Maps the path of each state dict in the file (such as `model` or `ema`) to its match result.
+        name: The name under which the script tracks the model.
+        alone: Whether this is the only model, in which case the state dict may have any name.
 
     Raises:
-        LookupError: several fit, and no name tells which is meant; its arguments are their paths.
+        LookupError: If the choice is ambiguous. The exception's arguments are the matching paths.
     """
-    fits = [path for path, one in found.items() if one.whole]
-    known = (name, *USUAL) if alone else (name,)
+    matching = [path for path, item in found.items() if item.whole]
+    known = (name, *COMMON_KEYS) if alone else (name,)
     for word in known:
-        same = [path for path in fits if path.rpartition(".")[2] == word]
+        same = [path for path in matching if path.rpartition(".")[2] == word]
         if len(same) == 1:
             return same[0]
-    if not alone or not fits:
+    if not alone or not matching:
         return None
-    if len(fits) > 1:
-        raise LookupError(*fits)
-    return fits[0]
+    if len(matching) > 1:
+        raise LookupError(*matching)
+    return matching[0]

@@ -1,4 +1,4 @@
-"""`reknit alerts`: what the monitor has raised; `reknit alerts silence`: of what nobody is notified for a while."""
+"""`reknit alerts`: list a job's alerts, and silence their notifications."""
 
 from __future__ import annotations
 
@@ -10,80 +10,96 @@ import typer
 
 from reknit.bus.bus import Received
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration
 from reknit.events import Alert
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, look_at, looking
+from reknit.launcher.job_reader import JobReader, open_job, read_job
 from reknit.status import requests
 from reknit.status.alerts import silenced_until
-from reknit.status.reducer import see
+from reknit.status.reducer import apply_event
 from reknit.status.status import Status
 
-from .events import row_of, told
+from .events import for_each_event, row_of
 
 group = typer.Typer(invoke_without_command=True, rich_markup_mode=None)
 app.add_typer(group, name="alerts")
 
 
 @group.callback()
-@verb
+@command_handler
 def alerts(
     context: typer.Context,
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the job is over.")] = False,
-    everything: Annotated[bool, typer.Option("--all", "-a", help="Also those that are cleared.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new alerts until the job finishes.")] = False,
+    include_cleared: Annotated[bool, typer.Option("--all", "-a", help="Include cleared alerts.")] = False,
     as_json: options.JsonLinesFlag = False,
 ) -> None:
-    """Show alerts that are raised now; with --all or --follow each raising and clearing."""
+    """Show a job's active alerts, or silence an alert.
+
+    With --all or --follow, print a line each time an alert is raised or cleared.
+    """
     if context.invoked_subcommand is not None:
         return
     settings = options.settings(job=job, nats=nats)
     if follow:
-        asyncio.run(told(settings, lambda received: _show(received, as_json=as_json), areas=["monitor"], follow=True))
+        asyncio.run(
+            for_each_event(settings, lambda received: _show(received, as_json=as_json), areas=["monitor"], follow=True)
+        )
         return
-    status, log = look_at(settings, _read)
+    status, log = read_job(settings, _read)
     raised = [(received, alert) for received, alert in log if status.alerts.get((alert.alert, alert.subject)) is alert]
-    shown = log if everything else raised
+    shown = log if include_cleared else raised
     if as_json:
         output.document([row_of(received) for received, _ in shown])
     elif shown:
         rows = [_row(received, alert, status) for received, alert in shown]
         output.table(("time", "state", "severity", "alert", "about", "reason", "suggestion"), rows)
     else:
-        output.note("no alert is raised")
+        output.note("no active alerts")
 
 
 @group.command("silence")
-@verb
+@command_handler
 def silence(
     context: typer.Context,
     name: Annotated[
-        str, typer.Argument(metavar="ALERT", help="Its name, or all; without one the silences are listed.")
+        str, typer.Argument(metavar="ALERT", help="Name of the alert, or `all`. Omit it to list the active silences.")
     ] = "",
     *,
     about: Annotated[
-        str, typer.Option("--about", metavar="NAME", help="Only of this worker, or node and its workers.")
+        str,
+        typer.Option(
+            "--about", metavar="NAME", help="Silence only alerts about this worker, or this node and its workers."
+        ),
     ] = "",
-    lasts: Annotated[
+    duration: Annotated[
         float,
-        typer.Option("--for", metavar="TIME", parser=options.value(Duration), help="How long: 30m, 2h, 1d; 0 ends it."),
+        typer.Option(
+            "--for",
+            metavar="TIME",
+            parser=options.value(Duration),
+            help="Duration, such as 30m, 2h or 1d. 0 removes the silence.",
+        ),
     ] = "1h",  # type: ignore[assignment]  # it is parsed as what is typed
-    reason: Annotated[str, typer.Option("--reason", help="Why, for the log.")] = "",
+    reason: Annotated[str, typer.Option("--reason", help="Reason to record in the event log.")] = "",
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
     as_json: options.JsonFlag = False,
 ) -> None:
-    """Have nobody notified of an alert for a while; it is still raised, shown and cleared."""
+    """Temporarily suppress the notifications for an alert.
+
+    A silenced alert is still raised, displayed and cleared.
+    """
     before = context.parent.params if context.parent is not None else {}
     settings = options.settings(job=job or before.get("job"), nats=nats or before.get("nats"))
     if name:
-        asyncio.run(_silence(settings, name, about, lasts, reason))
+        asyncio.run(_silence(settings, name, about, duration, reason))
         return
-    status, _ = look_at(settings, _read)
+    status, _ = read_job(settings, _read)
     rows = [s for _, s in sorted(status.silences.items()) if s.until > time.time()]
     if as_json:
         output.document(rows)
@@ -91,24 +107,24 @@ def silence(
         columns = ("alert", "about", "until", "reason")
         output.table(columns, [(s.alert, s.subject or "all", _clock(s.until), s.reason) for s in rows])
     else:
-        output.note("no alert is silenced")
+        output.note("no active silences")
 
 
 async def _silence(settings: Settings, name: str, about: str, seconds: float, reason: str) -> None:
-    async with looking(settings) as look:  # a run that has failed and is over is an alert too
-        now = time.monotonic() + look.bus.ahead
-        asked = requests.silence(name, about, seconds=seconds, now=now, reason=reason)
-        await look.bus.publish(look.job, asked)
+    async with open_job(settings) as reader:  # A job that has already failed can still have an active alert.
+        now = time.monotonic() + reader.bus.ahead
+        request = requests.silence(name, about, seconds=seconds, now=now, reason=reason)
+        await reader.bus.publish(reader.job, request)
     what = f"{name if name != 'all' else 'any alert'}{f' about {about}' if about else ''}"
-    until = f"nobody is notified of {what} until {_clock(asked.until)}"
-    output.note(until if seconds else f"people are notified of {what} again")
+    until = f"silenced {what} until {_clock(request.until)}"
+    output.note(until if seconds else f"removed the silence for {what}")
 
 
-async def _read(look: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
-    """The job's state, and all alerts of its log."""
-    status, log = Status(look.job), []
-    for received in await look.log():
-        status = see(status, received.event, 0.0, received.time, received.seq)
+async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
+    """Return the job's status and all alert events in its event log."""
+    status, log = Status(reader.job), []
+    for received in await reader.log():
+        status = apply_event(status, received.event, 0.0, received.time, received.seq)
         if isinstance(received.event, Alert):
             log.append((received, received.event))
     return status, log

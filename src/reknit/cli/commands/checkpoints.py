@@ -16,19 +16,19 @@ import typer
 
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.local_cache import fetch, list_checkpoints, where
-from reknit.checkpoint.lookup import LATEST, Place, find, look
+from reknit.checkpoint.lookup import LATEST, Place, find, find_listed
 from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, list_manifests, parse_directory
 from reknit.checkpoint.manifest import verify as verify_files
 from reknit.checkpoint.policy import last_of
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted
 from reknit.launcher import output
-from reknit.launcher.job_reader import asks_broker, folder_here, looking
+from reknit.launcher.job_reader import local_job_directory, needs_broker_lookup, open_job
 from reknit.runtime.atomic_file import sync_directory
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import counted, sized, some
@@ -38,18 +38,21 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Finder = Callable[[], Place]
-"""Finds the job that is meant."""
-WhichArgument = Annotated[
+"""A function that returns the checkpoint directory and the name of the selected job."""
+CheckpointArgument = Annotated[
     str,
     typer.Argument(
         metavar="[CHECKPOINT]",
-        help="Its id or step, as `checkpoints ls` shows them; its folder; or `latest`, the newest sound one.",
+        help="The checkpoint's ID or step (see `reknit checkpoints ls`), its directory, or `latest` for the latest "
+        "valid checkpoint.",
         show_default=False,
     ),
 ]
-FolderFlag = Annotated[
+CheckpointDirFlag = Annotated[
     str | None,
-    typer.Option("--checkpoint-dir", metavar="DIR", help="Folder that the run was given; by default the one it used."),
+    typer.Option(
+        "--checkpoint-dir", metavar="DIR", help="Checkpoint directory. Default: the directory that the job used."
+    ),
 ]
 
 group = typer.Typer(
@@ -58,69 +61,77 @@ group = typer.Typer(
 app.add_typer(group, name="checkpoints")
 
 
-def chosen(said: str, read: Callable[[Path], T], place: Finder) -> T:
-    """What `read` makes of the checkpoint that is meant; newer ones that were skipped for `latest` are told."""
-    found, skipped = find(said, read, place)
-    for why in skipped:
-        output.warn(f"a newer checkpoint was skipped: {why}")
+def read_selected(reference: str, read: Callable[[Path], T], place: Finder) -> T:
+    """Find the checkpoint that the user named and load it with `read`. Warn if newer checkpoints were skipped."""
+    found, skipped = find(reference, read, place)
+    for reason in skipped:
+        output.warn(f"skipped a newer checkpoint: {reason}")
     return found
 
 
-def place_of(settings: Settings) -> Place:
-    """The folder or address of all jobs' checkpoints that has those of the job that is meant, and the job's name."""
+def locate_checkpoints(settings: Settings) -> Place:
+    """Return the checkpoint directory or object store URL of the selected job, and the job's name."""
     name, where = settings.job.job, settings.checkpoint.checkpoint_dir
-    if not (name and where):  # else checkpoints of another machine's job, perhaps
-        name, known = asyncio.run(_told(settings)) if asks_broker(settings) else _here(settings)
+    if not (name and where):  # With both values given, the job does not need to be known on this machine.
+        name, known = (
+            asyncio.run(_locate_via_broker(settings)) if needs_broker_lookup(settings) else _locate_locally(settings)
+        )
         where = where or known
     return where if is_address(where) else str(Path(where).expanduser().absolute()), name
 
 
-def of_job(function: Callable[..., int | None]) -> Callable[..., int | None]:
-    """Give a verb the flags that say which job is meant; its first parameter finds it, when it has to be known."""
-    flags = {"job": options.JobFlag, "nats": options.NatsFlag, "checkpoint_dir": FolderFlag}
+def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | None]:
+    """Add the flags `--job`, `--nats` and `--checkpoint-dir` to a `reknit checkpoints` command.
+
+    The command's first argument becomes a function that returns the selected job's checkpoint directory and name.
+    """
+    flags = {"job": options.JobFlag, "nats": options.NatsFlag, "checkpoint_dir": CheckpointDirFlag}
 
     @functools.wraps(function)
-    def finding(**given: Any) -> int | None:
-        said = {name: given.pop(name) for name in flags}
-        return function(lambda: place_of(options.settings(**said)), **given)
+    def wrapper(**given: Any) -> int | None:
+        selection = {name: given.pop(name) for name in flags}
+        return function(lambda: locate_checkpoints(options.settings(**selection)), **given)
 
     signature = inspect.signature(function, eval_str=True)
     more = [inspect.Parameter(n, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=k) for n, k in flags.items()]
-    finding.__signature__ = signature.replace(parameters=[*list(signature.parameters.values())[1:], *more])  # type: ignore[attr-defined]
-    return finding
+    wrapper.__signature__ = signature.replace(parameters=[*list(signature.parameters.values())[1:], *more])  # type: ignore[attr-defined]
+    return wrapper
 
 
-def _here(settings: Settings) -> tuple[str, str]:
-    folder = folder_here(Home.at(settings.control.home), settings.job.job)
-    return folder.name, folder.checkpoint_dir()
+def _locate_locally(settings: Settings) -> tuple[str, str]:
+    directory = local_job_directory(Home.at(settings.control.home), settings.job.job)
+    return directory.name, directory.checkpoint_dir()
 
 
-async def _told(settings: Settings) -> tuple[str, str]:
-    """What the broker that was given says: the job's newest run names its folder."""
-    async with looking(settings) as look:
-        specs = [r.event for r in await look.log(["job"]) if isinstance(r.event, JobSubmitted)]
-        return look.job, specs[-1].checkpoint_dir if specs else look.folder.checkpoint_dir()
+async def _locate_via_broker(settings: Settings) -> tuple[str, str]:
+    """Return the job's name and the checkpoint directory of its latest run, according to the event log."""
+    async with open_job(settings) as reader:
+        specs = [r.event for r in await reader.log(["job"]) if isinstance(r.event, JobSubmitted)]
+        return reader.job, specs[-1].checkpoint_dir if specs else reader.directory.checkpoint_dir()
 
 
 @group.command()
-@verb
-@of_job
+@command_handler
+@with_job_flags
 def ls(
     place: Finder,
     *,
-    check: Annotated[bool, typer.Option("--verify", help="Read every file and compare its hash.")] = False,
+    check: Annotated[bool, typer.Option("--verify", help="Read every file and check its hash.")] = False,
     as_json: options.JsonFlag = False,
 ) -> int:
-    """List the checkpoints of a job, the newest first; with --verify exit code 1 if one is damaged."""
-    folder, name = place()
-    rows = [_row(listed, check=check) for listed in list_checkpoints(folder, name) if not listed.foreign]
+    """List a job's checkpoints, latest first.
+
+    Exits with code 1 if a checkpoint is found to be damaged.
+    """
+    directory, name = place()
+    rows = [_row(listed, check=check) for listed in list_checkpoints(directory, name) if not listed.foreign]
     if as_json:
         output.document(rows)
     elif rows:
         columns = ("step", "id", "number", "run", "time", "size", "state", "where", "problem")
         output.table(columns, [tuple(_cell(row, column) for column in columns) for row in rows])
     else:
-        output.note(f"no checkpoint of job {name} in {folder}")
+        output.note(f"job {name} has no checkpoints in {directory}")
     return CheckpointError.exit_code if any(row["state"] == "damaged" for row in rows) else 0
 
 
@@ -164,13 +175,16 @@ def _cell(row: dict[str, Any], column: str) -> str:
 
 
 @group.command()
-@verb
-@of_job
-def show(place: Finder, checkpoint: WhichArgument = LATEST, *, as_json: options.JsonFlag = False) -> None:
-    """Say of which run and step a checkpoint is, and what it holds; no tensor is read."""
+@command_handler
+@with_job_flags
+def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False) -> None:
+    """Show a checkpoint's run, step and contents.
+
+    The tensor data is not read.
+    """
     from reknit.checkpoint.restore import read_index
 
-    manifest, index = read_index(look(checkpoint, place).path)
+    manifest, index = read_index(find_listed(checkpoint, place).path)
     objects: dict[str, list[Entry]] = {}
     for entry in index.layout.entries:
         objects.setdefault(entry.path.partition(" ")[0].partition(".")[0], []).append(entry)
@@ -189,10 +203,10 @@ def show(place: Finder, checkpoint: WhichArgument = LATEST, *, as_json: options.
         output.document({**msgspec.structs.asdict(manifest), "objects": rows, "tensors": tensors})
         return
     taken = time.strftime("%F %T", time.localtime(manifest.created))
-    output.data(f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, taken {taken}")
+    output.data(f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved {taken}")
     output.data(
-        f"{manifest.step} steps and {manifest.epoch} whole epochs done"
-        + ("" if manifest.finite else "; NaN or Inf in it")
+        f"{manifest.step} steps and {manifest.epoch} full epochs completed"
+        + ("" if manifest.finite else "; contains NaN or Inf")
     )
     columns = ("object", "tensors", "elements", "types", "size")
     cells = [(*list(row.values())[:3], ", ".join(row["types"]), sized(row["bytes"])) for row in rows]
@@ -200,73 +214,80 @@ def show(place: Finder, checkpoint: WhichArgument = LATEST, *, as_json: options.
 
 
 @group.command()
-@verb
-@of_job
-def verify(place: Finder, checkpoint: WhichArgument = LATEST, *, as_json: options.JsonFlag = False) -> int:
-    """Read every file of a checkpoint and compare its hash; exit code 1 if one is damaged, or was skipped."""
+@command_handler
+@with_job_flags
+def verify(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False) -> int:
+    """Check the hash of every file in a checkpoint.
+
+    Exits with code 1 if a file is damaged, or if `latest` had to skip a newer checkpoint.
+    """
     found, skipped = find(checkpoint, verify_files, place)
-    for why in skipped:
-        output.warn(f"a newer checkpoint was skipped: {why}")
+    for reason in skipped:
+        output.warn(f"skipped a newer checkpoint: {reason}")
     if as_json:
         output.document(found)
     else:
-        output.data(f"{found.checkpoint}: {len(found.files)} files, {sized(found.bytes)}, all as they were written")
+        output.data(f"{found.checkpoint}: {len(found.files)} files, {sized(found.bytes)}, all hashes match")
     return 1 if skipped else 0
 
 
-_HUB = "the tokenizer is in no checkpoint: tokenizer.save_pretrained({!r}) puts it beside the model"
+_TOKENIZER_NOTE = "checkpoints do not include the tokenizer; add it with tokenizer.save_pretrained({!r})"
 
 
 @group.command()
-@verb
-@of_job
+@command_handler
+@with_job_flags
 def export(
     place: Finder,
-    checkpoint: WhichArgument = LATEST,
+    checkpoint: CheckpointArgument = LATEST,
     *,
     to: Annotated[
         Path,
         typer.Option(
-            "--to", metavar="PATH", help="model.safetensors, model.pt, or a folder for `from_pretrained`; made anew."
+            "--to",
+            metavar="PATH",
+            help="Output path: model.safetensors, model.pt, or a directory for `from_pretrained`.",
         ),
     ],
     form: Annotated[
         str | None,
         typer.Option(
-            "--format", metavar="safetensors|pt|hf|dcp", help="What is written; by default what the name of --to says."
+            "--format", metavar="safetensors|pt|hf|dcp", help="Output format. Default: inferred from the path of --to."
         ),
     ] = None,
     what: Annotated[
         str,
         typer.Option(
-            "--what", metavar="NAME|all", help="Which of the tracked models; all: optimizers and the rest as well."
+            "--what",
+            metavar="NAME|all",
+            help="Name of the tracked model to export. `all` also exports optimizers and other state.",
         ),
     ] = "model",
     as_json: options.JsonFlag = False,
 ) -> None:
-    """Write a model out of a checkpoint for others to read: safetensors, torch.load, from_pretrained, DCP."""
+    """Export a model as safetensors, .pt, Hugging Face or DCP."""
     from reknit.checkpoint.formats import export as formats
 
     known = formats.form_of(to, form, what)
-    written = formats.export(chosen(checkpoint, lambda path: formats.read(path, what), place), to, known, what)
+    written = formats.export(read_selected(checkpoint, lambda path: formats.read(path, what), place), to, known, what)
     if as_json:
         output.document(written)
         return
-    output.note(f"{written.what} of step {written.step} is in {written.path} (checkpoint {written.checkpoint})")
+    output.note(f"exported {written.what} at step {written.step} to {written.path} (checkpoint {written.checkpoint})")
     if not written.finite:
-        output.warn("weights in it are NaN or Inf: an earlier checkpoint may be sound")
+        output.warn("the exported weights contain NaN or Inf; try an earlier checkpoint")
     if written.left_out:
-        output.note(f"left out: {some(written.left_out, 10)}")
+        output.note(f"not exported: {some(written.left_out, 10)}")
     if written.form == "hf":
-        output.note(_HUB.format(str(written.path)))
+        output.note(_TOKENIZER_NOTE.format(str(written.path)))
 
 
-_DIFF_ARGUMENT = "An id, step or folder of a checkpoint, or a file with weights."
+_DIFF_ARGUMENT = "A checkpoint's ID, step or directory, or a weights file."
 
 
 @group.command()
-@verb
-@of_job
+@command_handler
+@with_job_flags
 def diff(
     place: Finder,
     a: Annotated[str, typer.Argument(help=_DIFF_ARGUMENT)],
@@ -274,14 +295,15 @@ def diff(
     *,
     as_json: options.JsonFlag = False,
 ) -> int:
-    """Compare two checkpoints bit by bit, or one with a file of weights; exit code 1 if they differ, as `diff` has it.
+    """Compare two checkpoints or weights files bitwise.
 
-    Both are held in memory. Of a file only the model's weights are compared.
+    Exits with code 1 if they differ. Both are loaded into memory. For a weights file, only the model's weights are
+    compared.
     """
     from reknit.checkpoint.formats.compare import comparable, compare
 
-    place = functools.cache(place)  # it says which job is meant
-    states = [_state(said, place) for said in (a, b)]
+    place = functools.cache(place)  # Each lookup prints the job's name, so look it up only once.
+    states = [_state(reference, place) for reference in (a, b)]
     differences, total = compare(*comparable(*states))
     if as_json:
         output.document({"equal": not differences, "compared": total, "differences": differences})
@@ -294,81 +316,89 @@ def diff(
 
 
 def _difference_row(one: Difference) -> tuple[str, ...]:
-    if not one.changed:  # a value, or tensors that cannot be compared one by one
+    if not one.changed:  # The entry is not a tensor, or the tensors cannot be compared elementwise.
         return one.name, one.a or "-", one.b or "-", "", "", ""
     return one.name, one.a, "=", f"{one.changed} of {one.elements}", f"{one.largest:.3g}", f"{one.relative:.3g}"
 
 
-def _state(said: str, place: Finder) -> Any:
+def _state(reference: str, place: Finder) -> Any:
     from reknit.checkpoint.formats.read_weights import read_weights
     from reknit.checkpoint.formats.state_dicts import state_dicts
     from reknit.checkpoint.formats.weight_files import weight_files
     from reknit.checkpoint.restore import read_checkpoint
 
-    if Path(said).exists() and not said.isdecimal() and (found := weight_files(said)).form != "reknit":
+    if Path(reference).exists() and not reference.isdecimal() and (found := weight_files(reference)).form != "reknit":
         return read_weights(found)
-    state, left_out = state_dicts(chosen(said, read_checkpoint, place))
-    for why in left_out:
-        output.warn(f"not compared: {why}")
+    state, left_out = state_dicts(read_selected(reference, read_checkpoint, place))
+    for reason in left_out:
+        output.warn(f"not compared: {reason}")
     return state
 
 
 @group.command()
-@verb
-@of_job
-def pin(place: Finder, checkpoint: WhichArgument = LATEST) -> None:
-    """Keep a checkpoint, whatever --keep says."""
-    _mark(checkpoint, place, pinned=True)
+@command_handler
+@with_job_flags
+def pin(place: Finder, checkpoint: CheckpointArgument = LATEST) -> None:
+    """Protect a checkpoint from automatic deletion."""
+    _set_pinned(checkpoint, place, pinned=True)
 
 
 @group.command()
-@verb
-@of_job
-def unpin(place: Finder, checkpoint: WhichArgument) -> None:
-    """Let a checkpoint go when its time has come."""
-    _mark(checkpoint, place, pinned=False)
+@command_handler
+@with_job_flags
+def unpin(place: Finder, checkpoint: CheckpointArgument) -> None:
+    """Allow a protected checkpoint to be deleted again."""
+    _set_pinned(checkpoint, place, pinned=False)
 
 
-def _mark(said: str, place: Finder, *, pinned: bool) -> None:
-    found = look(said, place)
+def _set_pinned(reference: str, place: Finder, *, pinned: bool) -> None:
+    found = find_listed(reference, place)
     if found.manifest is None:
-        raise UsageError(f"{found.path} cannot be pinned: {found.problem}")
+        raise UsageError(f"cannot pin the checkpoint {found.path}: {found.problem}")
     if pinned:
         (found.path / PIN).write_bytes(b"")
         if not (found.path / MANIFEST).exists():
             (found.path / PIN).unlink(missing_ok=True)
-            raise UsageError(f"{found.manifest.checkpoint} was removed in this moment: it is not kept")
+            raise UsageError(f"cannot pin {found.manifest.checkpoint}: the checkpoint has just been deleted")
     else:
         (found.path / PIN).unlink(missing_ok=True)
     if isinstance(found.path, Path):
         sync_directory(found.path)
     at = found.manifest
-    output.note(f"{at.checkpoint} (step {at.step}) is {'' if pinned else 'no longer '}kept, whatever --keep says")
+    output.note(f"{'pinned' if pinned else 'unpinned'} {at.checkpoint} (step {at.step})")
 
 
 @group.command()
-@verb
-@of_job
+@command_handler
+@with_job_flags
 def rm(
     place: Finder,
-    checkpoint: WhichArgument,
+    checkpoint: CheckpointArgument,
     *,
     last: Annotated[
-        bool, typer.Option("--last", help="Also the last sound one of a run, which cannot go on without it.")
+        bool,
+        typer.Option("--last", help="Delete the checkpoint even if it is the only one from which its run can resume."),
     ] = False,
 ) -> None:
-    """Remove a checkpoint, also a damaged one; files in its folder that reknit has not written stay."""
-    found = look(checkpoint, place)
+    """Delete a checkpoint, even a damaged one.
+
+    Files in the checkpoint's directory that reknit did not write are kept.
+    """
+    found = find_listed(checkpoint, place)
     parsed = parse_directory(found.path.name)
     if found.foreign or parsed is None:
-        raise UsageError(f"{found.path} is no checkpoint of a job: it stays")
+        raise UsageError(f"cannot delete {found.path}: it is not a reknit checkpoint of a job")
     name = parsed[1]
     if found.pinned:
-        raise UsageError(f"{name} is pinned", hint=f"reknit checkpoints unpin {name}")
+        raise UsageError(
+            f"cannot delete {name}: the checkpoint is pinned (protected from deletion)",
+            hint=f"run `reknit checkpoints unpin {name}` first",
+        )
     run = last_of(list_manifests(found.path.parent.parent, found.path.parent.name), name)
     if run and not last:
         raise UsageError(
-            f"{name} is the only sound checkpoint that run {run} could go on from", hint="--last removes it"
+            f"{name} is the only valid checkpoint from which run {run} can resume",
+            hint="add --last to delete it anyway",
         )
     delete(found.path)
-    output.note(f"{name} is removed")
+    output.note(f"deleted {name}")

@@ -1,4 +1,4 @@
-"""`reknit config show`: every setting, its value and where that comes from."""
+"""`reknit config show`: print the value and source of every setting."""
 
 from __future__ import annotations
 
@@ -8,22 +8,27 @@ from typing import Any
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.resolve import unknown_env
 from reknit.config.settings import env_names, masked
 from reknit.launcher import output
 
-group = typer.Typer(no_args_is_help=True, help="Settings.", rich_markup_mode=None)
+group = typer.Typer(no_args_is_help=True, help="Show the settings and where they come from.", rich_markup_mode=None)
 app.add_typer(group, name="config")
 
 
 @group.command("show")
-@verb
+@command_handler
 def show(*, as_json: options.JsonFlag = False) -> None:
-    """Show the value, source and meaning of every setting in this directory. Secrets are masked."""
+    """Show the value and source of every setting.
+
+    The values are resolved for the current directory. Secrets are masked.
+    """
     settings = options.settings()
-    for variable, like in unknown_env(os.environ):
-        output.warn(f"nothing reads {variable}" + (f"; did you mean {like}?" if like else ""))
+    for variable, suggestion in unknown_env(os.environ):
+        output.warn(
+            f"unknown environment variable {variable}" + (f"; did you mean {suggestion}?" if suggestion else "")
+        )
     rows: list[dict[str, Any]] = [
         {
             "name": name,
@@ -38,7 +43,7 @@ def show(*, as_json: options.JsonFlag = False) -> None:
         output.document(rows)
         return
     output.table(
-        ("setting", "value", "from", "meaning"),
+        ("setting", "value", "source", "description"),
         [(r["name"], _shown(r["value"]), r["source"], r["meaning"]) for r in rows],
     )
 

@@ -13,30 +13,30 @@ from typing import Annotated, Literal, cast
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.config.value_types import OptionalIndex, PositiveInt
-from reknit.events import ChaosAsked
+from reknit.events import ChaosRequested
 from reknit.launcher import output
-from reknit.launcher.trace_files import Span, depth_of, newest, newest_death, read_spans
+from reknit.launcher.trace_files import Span, depth_of, latest_failure_traces, latest_traces, read_spans
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import UsageError, WireError
 from reknit.runtime.formatting import did_you_mean
 
-_BAR = 32
-_OURS = "reknit."
+_BAR_WIDTH = 32
+_ATTRIBUTE_PREFIX = "reknit."
 _STEP = "step"
 _TARGETS = ("weights", "moments", "result")
 
-group = typer.Typer(no_args_is_help=True, help="Draw traces, decode messages and inject faults.", rich_markup_mode=None)
+group = typer.Typer(no_args_is_help=True, help="Show traces, decode messages and inject faults.", rich_markup_mode=None)
 chaos = typer.Typer(no_args_is_help=True, help="Inject a fault into a running job.", rich_markup_mode=None)
 app.add_typer(group, name="debug")
 group.add_typer(chaos, name="chaos")
 
 
 @group.command()
-@verb
+@command_handler
 def trace(
     *,
     job: options.JobFlag = None,
@@ -51,36 +51,37 @@ def trace(
             help="Show the latest N traces. Default: the latest worker failure and the trace after it.",
         ),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Include successful checkpoints.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Also show the traces of successful checkpoint saves.")] = False,
     steps: Annotated[
-        bool, typer.Option("--steps", help="Show what each worker did in the latest sampled step.")
+        bool, typer.Option("--steps", help="Show the timeline of each worker in the latest traced training step.")
     ] = False,
     as_json: options.JsonFlag = False,
 ) -> None:
-    """Draw the traces of failures, joins and other changes, with one line for each span.
+    """Show timelines of worker failures and recoveries.
 
-    The spans are read from local files, so spans of processes on other machines are not shown.
+    Each line is one OpenTelemetry span. The spans are read from local files, so processes on other machines are not
+    shown.
     """
-    from reknit.launcher.job_reader import folder_of
+    from reknit.launcher.job_reader import job_directory
 
     settings = options.settings(job=job, nats=nats)
     home = Home.at(settings.control.home)
-    folder = folder_of(settings)
-    spans = read_spans([folder.traces, home.up.traces], folder)
-    told = {span.trace for span in spans if span.name in (_STEP, f"{_STEP}.reduce")}
-    spans = [span for span in spans if (span.trace in told) == steps]
+    directory = job_directory(settings)
+    spans = read_spans([directory.traces, home.up.traces], directory)
+    step_traces = {span.trace for span in spans if span.name in (_STEP, f"{_STEP}.reduce")}
+    spans = [span for span in spans if (span.trace in step_traces) == steps]
     if steps:
-        shown = newest(spans, last or 1, every=True)
-        # worker by worker: all do the same at the same time
+        shown = latest_traces(spans, last or 1, every=True)
+        # The workers run concurrently, so group the spans by process.
         shown = [sorted(group, key=lambda s: (bool(s.parent), s.process, s.start)) for group in shown]
     else:
-        shown = newest(spans, last, every=every) if last else newest_death(spans)
+        shown = latest_traces(spans, last, every=every) if last else latest_failure_traces(spans)
     if as_json:
         output.document([[dataclasses.asdict(span) for span in spans] for spans in shown])
         return
     if not shown:
         output.note(
-            f"no traces in {folder.traces}: job {folder.name} has not begun, or OTEL_SDK_DISABLED was set for it"
+            f"no traces in {directory.traces}: job {directory.name} has not started, or it ran with OTEL_SDK_DISABLED"
         )
     for i, spans in enumerate(shown):
         if i:
@@ -89,19 +90,19 @@ def trace(
 
 
 def _draw(spans: list[Span]) -> None:
-    begin, end = min(s.start for s in spans), max(s.end for s in spans)
-    whole = max(end - begin, 1)
+    start, end = min(s.start for s in spans), max(s.end for s in spans)
+    duration = max(end - start, 1)
     depths = depth_of(spans)
-    output.data(f"trace {spans[0].trace}  {len(spans)} spans  {whole / 1e6:.1f} ms")
+    output.data(f"trace {spans[0].trace}  {len(spans)} spans  {duration / 1e6:.1f} ms")
     rows = []
     for span in spans:
-        first = int((span.start - begin) / whole * (_BAR - 1))
-        length = max(1, round((span.end - span.start) / whole * _BAR))
-        bar = (" " * first + "█" * length)[:_BAR].ljust(_BAR)
-        about = [f"{k.removeprefix(_OURS)}={v}" for k, v in span.attributes.items() if v not in ("", None)]
+        first = int((span.start - start) / duration * (_BAR_WIDTH - 1))
+        length = max(1, round((span.end - span.start) / duration * _BAR_WIDTH))
+        bar = (" " * first + "█" * length)[:_BAR_WIDTH].ljust(_BAR_WIDTH)
+        about = [f"{k.removeprefix(_ATTRIBUTE_PREFIX)}={v}" for k, v in span.attributes.items() if v not in ("", None)]
         rows.append(
             (
-                f"{(span.start - begin) / 1e6:8.1f}",
+                f"{(span.start - start) / 1e6:8.1f}",
                 f"{(span.end - span.start) / 1e6:8.1f}",
                 f"│{bar}│",
                 span.process,
@@ -109,45 +110,56 @@ def _draw(spans: list[Span]) -> None:
                 " ".join([span.reason, *about] if span.reason else about),
             )
         )
-    output.table(("offset ms", "took ms", "", "process", "span", "with"), rows)
+    output.table(("offset ms", "duration ms", "", "process", "span", "attributes"), rows)
 
 
 @group.command()
-@verb
+@command_handler
 def decode() -> None:
-    """Read one message from stdin, as `nats --translate` gives it, and write it as a line of JSON."""
+    """Decode a NATS message from stdin and print it as JSON.
+
+    Use this command with `nats --translate` to inspect the traffic on the broker.
+    """
     message = sys.stdin.buffer.read()
     try:
         output.line(msgpack_codec.unpack(msgpack_codec.inflate(message)))
     except WireError:
-        # answers of services, and what others say on the same broker: text is shown as it is
+        # Service replies and messages of other applications may be plain text, which is printed unchanged.
         try:
             output.data(message.decode().rstrip("\n"))
         except UnicodeDecodeError:
-            begin = message[:8].hex(" ")
+            start = message[:8].hex(" ")
             raise WireError(
-                f"no message of reknit's, and no text: {len(message)} bytes that begin with {begin}"
+                f"the input is neither a reknit message nor text: {len(message)} bytes, starting with {start}"
             ) from None
 
 
 @chaos.command("flip-bit")
-@verb
+@command_handler
 def flip_bit(
     *,
     worker: Annotated[
         str,
         typer.Option(
-            "--worker", "-w", metavar="WORKER", help="The worker whose memory is changed.", show_default=False
+            "--worker", "-w", metavar="WORKER", help="Name of the worker in which to flip the bit.", show_default=False
         ),
     ],
     at_step: Annotated[
         int,
         typer.Option(
-            "--at-step", metavar="STEP", parser=options.value(OptionalIndex), help="The earliest step. -1 means now."
+            "--at-step",
+            metavar="STEP",
+            parser=options.value(OptionalIndex),
+            help="Earliest step in which to flip the bit. -1 means now.",
         ),
     ] = -1,
     target: Annotated[
-        str, typer.Option("--target", metavar="weights|moments|result", help="The tensors to change.")
+        str,
+        typer.Option(
+            "--target",
+            metavar="weights|moments|result",
+            help="Tensors to corrupt: the model weights, the optimizer's moments, or the next all-reduce result.",
+        ),
     ] = "weights",
     bit: Annotated[
         int,
@@ -155,41 +167,42 @@ def flip_bit(
             "--bit",
             metavar="N",
             parser=options.value(OptionalIndex),
-            help="The index of the bit in the target. -1 lets the worker choose.",
+            help="Index of the bit to flip within the tensors of --target. With -1, the worker selects a bit.",
         ),
     ] = -1,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
 ) -> None:
-    """Flip one bit in a worker's weights, in its optimizer's moments, or in the next result that it applies.
+    """Flip one bit in a worker's memory.
 
-    Workers obey only if the job was started with --allow-chaos.
+    The target is the weights, the optimizer's moments, or the next all-reduce result. The job must have been started
+    with --allow-chaos.
     """
     if target not in _TARGETS:
-        raise UsageError(f"{target!r} cannot be spoilt", hint=did_you_mean(target, _TARGETS, "--target is one of"))
-    asked = ChaosAsked(
+        raise UsageError(f"invalid --target {target!r}", hint=did_you_mean(target, _TARGETS, "valid targets"))
+    request = ChaosRequested(
         worker=worker,
         fault="flip-bit",
         target=cast("Literal['weights', 'moments', 'result']", target),
         at_step=at_step,
         bit=bit,
     )
-    asyncio.run(_ask(options.settings(job=job, nats=nats), asked))
+    asyncio.run(_inject(options.settings(job=job, nats=nats), request))
 
 
-async def _ask(settings: Settings, asked: ChaosAsked) -> None:
-    from reknit.launcher.job_reader import acting
+async def _inject(settings: Settings, request: ChaosRequested) -> None:
+    from reknit.launcher.job_reader import open_active_job
 
-    async with acting(settings) as (look, found, _live):
+    async with open_active_job(settings) as (reader, found, _live):
         if found.spec is None or not found.spec.chaos:
             raise UsageError(
-                f"the workers of job {look.job!r} do not obey: it was not started for that",
+                f"fault injection is not enabled for job {reader.job!r}",
                 hint="start it with `reknit run --allow-chaos …`, or with REKNIT_CHAOS=1",
             )
         known = sorted(member.worker for member in found.members)
-        if asked.worker not in known:
-            hint = did_you_mean(asked.worker, known, "there are")
-            raise UsageError(f"job {look.job!r} has no worker {asked.worker!r}", hint=hint)
-        await look.bus.publish(look.job, asked)
-        when = f"in step {asked.at_step} or later" if asked.at_step >= 0 else "now"
-        output.note(f"{asked.worker} is asked to flip a bit of its {asked.target}, {when}")
+        if request.worker not in known:
+            hint = did_you_mean(request.worker, known, "known workers")
+            raise UsageError(f"job {reader.job!r} has no worker {request.worker!r}", hint=hint)
+        await reader.bus.publish(reader.job, request)
+        when = f"in step {request.at_step} or later" if request.at_step >= 0 else "now"
+        output.note(f"requested a bit flip in the {request.target} of worker {request.worker} {when}")

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.value_types import NonNegativeFloat
 from reknit.launcher import shared_control_plane
@@ -16,7 +16,7 @@ GRACE = 15.0
 
 
 @app.command()
-@verb
+@command_handler
 def down(
     *,
     within: Annotated[
@@ -25,9 +25,12 @@ def down(
             "--within",
             metavar="SECONDS",
             parser=options.value(NonNegativeFloat),
-            help="What is left after so long is killed.",
+            help="Seconds to wait before the remaining processes are killed.",
         ),
     ] = GRACE,
 ) -> int:
-    """End the broker and the services that `reknit up` started; jobs' logs stay and can be read."""
+    """Stop the broker and services started by `reknit up`.
+
+    The event logs of the jobs are kept and remain readable.
+    """
     return shared_control_plane.stop(Home.at(options.settings().control.home), within)

@@ -1,4 +1,4 @@
-"""`reknit drain TARGET`: take a node or a worker out politely, at a step boundary."""
+"""`reknit drain TARGET`: remove a node or worker gracefully, at a step boundary."""
 
 from __future__ import annotations
 
@@ -8,34 +8,41 @@ from typing import Annotated
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.launcher import output
-from reknit.launcher.job_reader import acting
+from reknit.launcher.job_reader import open_active_job
 from reknit.status import requests
 
 
 @app.command()
-@verb
+@command_handler
 def drain(
-    target: Annotated[str, typer.Argument(metavar="TARGET", help="A node, or a worker.", show_default=False)],
+    target: Annotated[
+        str, typer.Argument(metavar="TARGET", help="Name of the node or worker to remove.", show_default=False)
+    ],
     *,
     replace: Annotated[
-        bool, typer.Option("--replace", help="Of a worker: it leaves once another one has taken its place.")
+        bool,
+        typer.Option(
+            "--replace",
+            help="Start a replacement worker, and keep the old worker running until the replacement has joined.",
+        ),
     ] = False,
-    reason: Annotated[str, typer.Option("--reason", help="Why, for the log.")] = "",
+    reason: Annotated[str, typer.Option("--reason", help="Reason to record in the event log.")] = "",
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
 ) -> None:
-    """Take a node or a worker out of a running job; it leaves after the step in flight, nothing is computed again.
+    """Gracefully remove a node or worker from a job.
 
-    The last worker is not drained: `reknit stop` ends the run. The last node takes a last checkpoint and ends it too.
+    The target leaves after the current step, so nothing is recomputed. The last worker cannot be drained; use `reknit
+    stop` instead. Draining the last node saves a final checkpoint and stops training.
     """
     asyncio.run(_drain(options.settings(job=job, nats=nats), target, reason, replace=replace))
 
 
 async def _drain(settings: Settings, target: str, reason: str, *, replace: bool) -> None:
-    async with acting(settings) as (look, found, _live):
-        await look.bus.publish(look.job, requests.drain(found, target, reason, replace=replace))
-        then = " once another worker has taken its place" if replace else ""
-        output.note(f"{target} is asked to leave job {look.job}{then}")
+    async with open_active_job(settings) as (reader, found, _live):
+        await reader.bus.publish(reader.job, requests.drain(found, target, reason, replace=replace))
+        then = " after its replacement has joined" if replace else ""
+        output.note(f"requested that {target} leave job {reader.job}{then}")

@@ -1,4 +1,4 @@
-"""`reknit events` and what it shares with `reknit alerts`: the log as lines, also as it grows."""
+"""`reknit events`: print or follow a job's event log. `reknit alerts` shares these functions."""
 
 from __future__ import annotations
 
@@ -12,35 +12,43 @@ import typer
 
 from reknit.bus.bus import Received
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
 from reknit.events import AREAS, Event, JobFinished, kind_of
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, looking
+from reknit.launcher.job_reader import JobReader, open_job
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import did_you_mean
 
-_LONG = 120
+_MAX_FIELD_LENGTH = 120
 Show = Callable[[Received], None]
 
 
 @app.command()
-@verb
+@command_handler
 def events(
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the job is over.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new events until the job finishes.")] = False,
     area: Annotated[
-        list[str] | None, typer.Option("--area", metavar="AREA", help="Only these areas (may be given again).")
+        list[str] | None,
+        typer.Option(
+            "--area",
+            metavar="AREA",
+            help="Show only events of this category, such as worker or checkpoint; can be repeated.",
+        ),
     ] = None,
     since: Annotated[
-        str | None, typer.Option("--since", metavar="WHEN", help="10m, 2h, 1d ago, or a sequence: #120.")
+        str | None,
+        typer.Option(
+            "--since", metavar="WHEN", help="Start at a time in the past (10m, 2h, 1d) or at a sequence number (#120)."
+        ),
     ] = None,
     as_json: options.JsonLinesFlag = False,
 ) -> None:
-    """Show what happened in a job, event by event."""
+    """Print a job's event log."""
     areas = _areas(area)
     time_from, seq_from = _since(since)
     settings = options.settings(job=job, nats=nats)
@@ -56,43 +64,43 @@ def events(
         else:
             output.data(line_of(received))
 
-    asyncio.run(told(settings, show, areas=areas, follow=follow))
+    asyncio.run(for_each_event(settings, show, areas=areas, follow=follow))
     if as_json and not follow:
         output.document(rows)
 
 
-async def told(settings: Settings, show: Show, *, areas: Sequence[str] | None, follow: bool) -> None:
-    """Give each event of a job to `show`; with `follow` until the job is over."""
-    async with looking(settings) as look:
-        if follow and look.live:
-            await _follow(look, show, areas)
+async def for_each_event(settings: Settings, show: Show, *, areas: Sequence[str] | None, follow: bool) -> None:
+    """Call `show` for each event of a job. With `follow`, also wait for new events until the job finishes."""
+    async with open_job(settings) as reader:
+        if follow and reader.live:
+            await _follow(reader, show, areas)
             return
-        for received in await look.log(areas):
+        for received in await reader.log(areas):
             show(received)
         if follow:
-            output.note("the job's broker is not running: nothing more will come")
+            output.note("the job's broker is not running, so there will be no new events")
 
 
-async def _follow(look: JobReader, show: Show, areas: Sequence[str] | None) -> None:
+async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) -> None:
     over = asyncio.Event()
     state = {"over": False, "live": False}
 
-    def heard(received: Received) -> None:
-        # the end of an earlier run, in the backlog, is no end
+    def on_event(received: Received) -> None:
+        # The backlog can contain the end of an earlier run, so only the latest event counts.
         state["over"] = isinstance(received.event, JobFinished)
         if areas is None or kind_of(received.event).partition(".")[0] in areas:
             show(received)
         if state["live"] and state["over"]:
             over.set()
 
-    await look.bus.follow(heard, job=look.job, areas=None if areas is None else sorted({*areas, "job"}))
+    await reader.bus.follow(on_event, job=reader.job, areas=None if areas is None else sorted({*areas, "job"}))
     state["live"] = True
     if not state["over"]:
         await over.wait()
 
 
 def row_of(received: Received) -> dict[str, Any]:
-    """One event for JSON."""
+    """Convert an event to a JSON-serializable dict."""
     return {
         "seq": received.seq,
         "time": received.time,
@@ -104,7 +112,7 @@ def row_of(received: Received) -> dict[str, Any]:
 
 
 def line_of(received: Received) -> str:
-    """One event as a line for people: sequence, time, kind, who said it, the fields that say something."""
+    """Format an event as one line: sequence number, time, type, publisher and non-empty fields."""
     clock = time.strftime("%T", time.localtime(received.time)) + f".{int(received.time % 1 * 1000):03d}"
     kind = kind_of(received.event)
     return f"{received.seq:>6}  {clock}  {kind:<21} {received.source:<16} {_fields(received.event)}".rstrip()
@@ -112,13 +120,13 @@ def line_of(received: Received) -> str:
 
 def _fields(event: Event) -> str:
     plain = output.plain(event)
-    nothing = {"", 0, None, -1}  # also False and 0.0
-    said = []
+    empty_values = {"", 0, None, -1}  # This set also matches False and 0.0.
+    parts = []
     for name, value in plain.items():
-        if name == "kind" or value in ([], {}) or (not isinstance(value, list | dict) and value in nothing):
+        if name == "kind" or value in ([], {}) or (not isinstance(value, list | dict) and value in empty_values):
             continue
-        said.append(f"{name}={_short(name, value)}")
-    return " ".join(said)
+        parts.append(f"{name}={_short(name, value)}")
+    return " ".join(parts)
 
 
 def _short(name: str, value: Any) -> str:
@@ -134,30 +142,31 @@ def _short(name: str, value: Any) -> str:
         return f"{value:.4g}"
     text = str(value)
     text = " | ".join(line.strip() for line in text.splitlines()) if "\n" in text else text
-    text = text if len(text) <= _LONG else text[: _LONG - 1] + "…"
+    text = text if len(text) <= _MAX_FIELD_LENGTH else text[: _MAX_FIELD_LENGTH - 1] + "…"
     return repr(text) if " " in text and isinstance(value, str) else text
 
 
-def _areas(asked: list[str] | None) -> list[str] | None:
-    if not asked:
+def _areas(requested: list[str] | None) -> list[str] | None:
+    if not requested:
         return None
     known = [name for name in AREAS if name != "heartbeat"]
-    areas = [name for part in asked for name in part.split(",")]
+    areas = [name for part in requested for name in part.split(",")]
     for name in areas:
         if name not in known:
-            raise UsageError(f"there is no area {name!r}", hint=did_you_mean(name, known, "areas"))
+            raise UsageError(f"unknown event area {name!r}", hint=did_you_mean(name, known, "areas"))
     return areas
 
 
-def _since(asked: str | None) -> tuple[float, int]:
-    """(wall time, sequence) from which on events are shown."""
-    if not asked:
+def _since(requested: str | None) -> tuple[float, int]:
+    """Parse `--since` into the earliest Unix time and the earliest sequence number to show."""
+    if not requested:
         return 0.0, 0
-    if match := re.fullmatch(r"#(\d+)", asked):
+    if match := re.fullmatch(r"#(\d+)", requested):
         return 0.0, int(match[1])
     try:
-        return time.time() - convert(asked, Duration), 0
+        return time.time() - convert(requested, Duration), 0
     except InvalidValueError:
         raise UsageError(
-            f"--since {asked!r} is no time", hint="write 30s, 10m, 2h, 1d, or a sequence as #120"
+            f"invalid --since {requested!r}",
+            hint="use a duration such as 30s, 10m, 2h or 1d, or a sequence number such as #120",
         ) from None

@@ -1,4 +1,4 @@
-"""`reknit ledger`: the proof that every sample is in exactly one committed step, and where each was used."""
+"""`reknit ledger`: verify that each sample was used exactly once per epoch, and show where it was used."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Annotated, Any
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.events import Range
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, look_at
+from reknit.launcher.job_reader import JobReader, read_job
 from reknit.ledger import exactly_once
-from reknit.ledger.committed_steps import Line
+from reknit.ledger.committed_steps import StepHistory
 from reknit.ledger.sample_lookup import Use, uses
 from reknit.runtime.errors import UsageError
 
-group = typer.Typer(no_args_is_help=True, help="The record of committed steps.", rich_markup_mode=None)
+group = typer.Typer(no_args_is_help=True, help="Verify which samples were used in each step.", rich_markup_mode=None)
 app.add_typer(group, name="ledger")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Steps:
-    """Steps that the same workers have computed, named as in `shards.committed`."""
+    """A range of training steps in which micro-batches were assigned to the workers in the same way."""
 
     first: int
     last: int
@@ -34,10 +34,13 @@ class Steps:
 
 
 @group.command("verify")
-@verb
+@command_handler
 def verify(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> int:
-    """Prove from the log that each sample was used exactly once an epoch; exit code 1 if it was not."""
-    proof = exactly_once.prove(_line(options.settings(job=job, nats=nats)))
+    """Verify that each sample was used once per epoch.
+
+    The check reads the job's event log, and exits with code 1 if it fails.
+    """
+    proof = exactly_once.prove(_read_ledger(options.settings(job=job, nats=nats)))
     if as_json:
         output.document(proof.to_dict())
     else:
@@ -46,51 +49,59 @@ def verify(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_jso
 
 
 @group.command("show")
-@verb
+@command_handler
 def show(
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
     sample: Annotated[
         int | None,
-        typer.Option("--sample", metavar="ID", min=0, help="Only where this one was used, by its number in the data."),
+        typer.Option(
+            "--sample",
+            metavar="ID",
+            min=0,
+            help="Show only the steps and workers that used the sample with this dataset index.",
+        ),
     ] = None,
-    as_lines: Annotated[bool, typer.Option("--jsonl", help="One JSON object a line on stdout.")] = False,
+    as_lines: Annotated[bool, typer.Option("--jsonl", help="Print one JSON object per line.")] = False,
 ) -> None:
-    """Show who computed which slots of which steps; with --sample the step, slot and worker of each epoch."""
-    line = _line(options.settings(job=job, nats=nats))
+    """Show which worker computed each micro-batch.
+
+    With --sample, show the step, micro-batch index and worker that used the sample in each epoch.
+    """
+    line = _read_ledger(options.settings(job=job, nats=nats))
     if line is None:
-        raise UsageError("the log holds no run", hint="ask again when one has begun")
+        raise UsageError("the job's event log contains no run", hint="try again after the run has started")
     found: list[Any] = _steps(line) if sample is None else list(uses(line, sample))
     if as_lines:
         for row in found:
             output.line(row)
     elif sample is None:
-        who = (", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in row.ranges) for row in found)
-        rows = ((f"{row.first}..{row.last}", row.generation, slots) for row, slots in zip(found, who, strict=True))
+        owners = (", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in row.ranges) for row in found)
+        rows = ((f"{row.first}..{row.last}", row.generation, slots) for row, slots in zip(found, owners, strict=True))
         output.table(("steps", "generation", "slots"), rows)
     else:
         output.table(("epoch", "step", "slot", "worker", "run"), (_cells(use) for use in found))
 
 
-def _line(settings: Settings) -> Line | None:
-    """The newest run's committed steps; None if there was no run."""
+def _read_ledger(settings: Settings) -> StepHistory | None:
+    """Return the history of committed steps in the job's latest run, or None if the job has no run."""
 
-    async def read(look: JobReader) -> Line | None:
-        # a long log takes minutes, in which the connection may break and come back
-        log = functools.partial(look.bus.read, job=look.job, areas=exactly_once.AREAS, deadline=600.0)
+    async def read(reader: JobReader) -> StepHistory | None:
+        # Reading a long event log takes minutes, so the deadline allows for reconnects.
+        log = functools.partial(reader.bus.read, job=reader.job, areas=exactly_once.AREAS, deadline=600.0)
         return (await exactly_once.read(log)).line()
 
-    line = look_at(settings, read)
+    line = read_job(settings, read)
     if line is not None and line.restart:
         raise UsageError(
             "this run has no ledger, because restart mode does not track samples",
-            hint="only runs in ring mode have a ledger",
+            hint="run the script in ring mode to record which samples each step uses",
         )
     return line
 
 
-def _steps(line: Line) -> list[Steps]:
+def _steps(line: StepHistory) -> list[Steps]:
     line.join(0)
     return [
         Steps(

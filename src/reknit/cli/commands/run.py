@@ -1,4 +1,4 @@
-"""`reknit run`: train a script on this node, beginning a job or joining one."""
+"""`reknit run`: run a training script on this node, in a new job or an existing one."""
 
 from __future__ import annotations
 
@@ -7,34 +7,39 @@ from typing import Annotated
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
+from reknit.cli.help_layout import SectionedCommand
 from reknit.config.settings import Settings
 from reknit.launcher import torchrun_flags
 
 
 @app.command(
+    cls=SectionedCommand,
     context_settings={"allow_interspersed_args": False, "token_normalize_func": torchrun_flags.full_name},
     options_metavar="[OPTIONS]",
     epilog="All flags and PET_* variables of torchrun are accepted, including those not listed here. Every setting is "
     "also read from REKNIT_<NAME> and reknit.toml: see `reknit config show`.",
 )
-@verb
+@command_handler
 @options.with_settings
 def run(
     settings: Settings,
     *,
     script: Annotated[
-        str, typer.Argument(metavar="SCRIPT", help="Python script, or with -m a module.", show_default=False)
+        str, typer.Argument(metavar="SCRIPT", help="Training script, or a module name with -m.", show_default=False)
     ],
     args: Annotated[
         list[str] | None,
-        typer.Argument(metavar="ARGS", help="All that follows goes to the script untouched.", show_default=False),
+        typer.Argument(metavar="ARGS", help="Arguments that are passed to the script unchanged.", show_default=False),
     ] = None,
 ) -> int:
-    """Train SCRIPT on this node: begin a job, or join the one of that name as another node.
+    """Run a training script, like torchrun.
 
-    Starts what is missing: a broker and four services for the job, unless `reknit up` or --nats has them. Ctrl-C stops
-    the job politely, or drains this node if others take part; once more kills all that was started.
+    Starts a job, or joins the running job of the same name as another node. A broker and the services are started for
+    the job, unless `reknit up` or --nats provides them.
+
+    Ctrl-C stops the job gracefully, or drains this node if other nodes continue. A second Ctrl-C kills all processes
+    that this command started.
     """
     from reknit.launcher.launcher import run_node
 

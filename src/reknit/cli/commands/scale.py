@@ -1,4 +1,4 @@
-"""`reknit scale N`: another number of workers, without stopping anything."""
+"""`reknit scale N`: change the number of workers of a running job."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Annotated
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import InvalidValueError, PositiveInt, convert
 from reknit.launcher import output
-from reknit.launcher.job_reader import acting
+from reknit.launcher.job_reader import open_active_job
 from reknit.runtime.errors import UsageError
 from reknit.status import requests
 from reknit.status.status import GONE
@@ -20,37 +20,44 @@ from reknit.status.worker_counts import headcount, in_words
 
 
 @app.command()
-@verb
+@command_handler
 def scale(
     number: Annotated[
-        str, typer.Argument(metavar="N", help="Active workers in all, over all nodes; spares not counted.")
+        str,
+        typer.Argument(
+            metavar="N",
+            help="Total number of workers to train with across all nodes, excluding standby (spare) workers.",
+        ),
     ],
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
 ) -> None:
-    """Change the number of workers of a running job; agents start or drain workers to fit."""
+    """Change the number of workers of a running job.
+
+    Workers are started or gracefully removed until the job has the requested number.
+    """
     asyncio.run(_scale(options.settings(job=job, nats=nats), _number(number)))
 
 
-def _number(said: str) -> int:
+def _number(text: str) -> int:
     try:
-        return int(convert(said, PositiveInt))
+        return int(convert(text, PositiveInt))
     except InvalidValueError as error:
-        ends = "; to end the run: reknit stop" if said.strip() == "0" else ""
+        stop_hint = "; to stop the run, use `reknit stop`" if text.strip() == "0" else ""
         raise UsageError(
-            f"the number of workers {error}, not {said!r}",
-            hint=f"say how many shall be active in all, over all nodes: reknit scale 4{ends}",
+            f"the number of workers {error}, not {text!r}",
+            hint=f"pass the total number of active workers, as in `reknit scale 4`{stop_hint}",
         ) from None
 
 
 async def _scale(settings: Settings, number: int) -> None:
-    async with acting(settings) as (look, found, _live):
+    async with open_active_job(settings) as (reader, found, _live):
         slots = found.slots
-        await look.bus.publish(look.job, requests.scale(found, number))
+        await reader.bus.publish(reader.job, requests.scale(found, number))
         if found.world is not None and found.world.members:
             now = headcount(found.world.members, slots)
-        else:  # no ring has begun: those that are on their way
+        else:  # Training has not started, so count the workers that are starting.
             now = in_words(sum(w.state not in GONE and w.state != "refused" for w in found.workers.values()))
         spares = found.spec.spares if found.spec else 0
-        output.note(f"job {look.job} is asked to go from {now} to {in_words(number, spares)}")
+        output.note(f"requested scaling job {reader.job} from {now} to {in_words(number, spares)}")

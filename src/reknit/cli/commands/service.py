@@ -1,4 +1,4 @@
-"""`reknit service NAME`: one service in the foreground, for containers, systemd and a second one of a kind."""
+"""`reknit service NAME`: run one service in the foreground, for example in a container or under systemd."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config import child_process_env
 from reknit.config.home import Home
 from reknit.launcher import broker_lookup
@@ -19,24 +19,29 @@ from reknit.runtime.formatting import did_you_mean
 
 
 @app.command()
-@verb
+@command_handler
 def service(
-    name: Annotated[str, typer.Argument(metavar="NAME", help=f"One of {', '.join(SERVICES)}.", show_default=False)],
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help=f"Service to run: one of {', '.join(SERVICES)}.", show_default=False)
+    ],
     *,
     nats: options.NatsFlag = None,
 ) -> int:
-    """Run one service here until it is ended; it serves all jobs of its broker."""
+    """Run one control plane service in the foreground.
+
+    The service handles all jobs on its broker.
+    """
     if name not in SERVICES:
-        raise UsageError(f"there is no service {name!r}", hint=did_you_mean(name, SERVICES, "services"))
+        raise UsageError(f"unknown service {name!r}", hint=did_you_mean(name, SERVICES, "services"))
     settings = options.settings(nats=nats)
     if settings.control.nats:
         endpoint = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
     else:
-        folder = Home.at(settings.control.home).up
-        known = folder.endpoint() if folder.controlled else None
+        directory = Home.at(settings.control.home).up
+        known = directory.endpoint() if directory.controlled else None
         if known is None:
             raise ControlPlaneUnreachable(
-                "`reknit up` is not running here", hint="start it, or say which broker with --nats"
+                "`reknit up` is not running on this machine", hint="run `reknit up`, or select a broker with --nats"
             )
         endpoint = known
     env = {**os.environ, child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))}

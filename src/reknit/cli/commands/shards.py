@@ -1,4 +1,4 @@
-"""`reknit shards`: leased shards, what became of them, and those that are to be tried again."""
+"""`reknit shards`: inspect the work items of `reknit.lease`, and retry failed ones."""
 
 from __future__ import annotations
 
@@ -8,33 +8,43 @@ from typing import Annotated, Any
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.events import ShardsRequeued
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, acting, look_at
+from reknit.launcher.job_reader import JobReader, open_active_job, read_job
 from reknit.leases import ranges
 from reknit.leases.progress import progress_of
-from reknit.leases.state import AREAS, Lease, Leases, see
+from reknit.leases.state import AREAS, Lease, Leases, apply_event
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import counted, did_you_mean
 
-group = typer.Typer(no_args_is_help=True, help="Shards that workers take by `reknit.lease`.", rich_markup_mode=None)
+group = typer.Typer(
+    no_args_is_help=True, help="Inspect and retry the work items of `reknit.lease`.", rich_markup_mode=None
+)
 app.add_typer(group, name="shards")
 
-NameArgument = Annotated[str, typer.Argument(metavar="LEASE", help="Name of the lease.")]
+NameArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="LEASE", help="Name of the lease, which is a set of work items that `reknit.lease` distributes."
+    ),
+]
 
 
 @group.command("ls")
-@verb
+@command_handler
 def ls(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:
-    """Say of each lease how many shards are done, held, free and set aside."""
-    name, known = look_at(options.settings(job=job, nats=nats), _leases)
-    _tell(progress_of(known), f"job {name} has no leases", as_json=as_json)
+    """Show the progress of each `reknit.lease` loop.
+
+    Work items (shards) are counted by state: done, held by a worker, free, or set aside after repeated failures.
+    """
+    name, known = read_job(options.settings(job=job, nats=nats), _leases)
+    _print_rows(progress_of(known), f"job {name} has no leases", as_json=as_json)
 
 
 @group.command("show")
-@verb
+@command_handler
 def show(
     lease: NameArgument,
     *,
@@ -42,12 +52,12 @@ def show(
     nats: options.NatsFlag = None,
     as_json: options.JsonFlag = False,
 ) -> None:
-    """List the shards of a lease that are held, have failed or were set aside, with the reason."""
-    name, known = look_at(options.settings(job=job, nats=nats), _leases)
-    _tell(_rows(_named(known, lease, name)), f"no shard of lease {lease} is held, and none has failed", as_json=as_json)
+    """List the work items that are in progress or have failed."""
+    name, known = read_job(options.settings(job=job, nats=nats), _leases)
+    _print_rows(_rows(_find_lease(known, lease, name)), f"lease {lease} has no held or failed shards", as_json=as_json)
 
 
-def _tell(rows: list[dict[str, Any]], if_none: str, *, as_json: bool) -> None:
+def _print_rows(rows: list[dict[str, Any]], if_none: str, *, as_json: bool) -> None:
     if as_json:
         output.document(rows)
     elif rows:
@@ -57,47 +67,57 @@ def _tell(rows: list[dict[str, Any]], if_none: str, *, as_json: bool) -> None:
 
 
 @group.command("requeue")
-@verb
+@command_handler
 def requeue(
     lease: NameArgument,
-    shards: Annotated[list[int] | None, typer.Argument(metavar="[SHARD]...", help="Numbers; by default all.")] = None,
+    shards: Annotated[
+        list[int] | None,
+        typer.Argument(
+            metavar="[SHARD]...",
+            help="Numbers of the work items to retry. Default: all items that have failed repeatedly.",
+        ),
+    ] = None,
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
 ) -> None:
-    """Have shards tried again that were set aside; the same command with its --job does that for a run that is over."""
+    """Retry work items that have failed repeatedly.
+
+    If the run has already finished, repeat its `reknit run` command with the same --job instead.
+    """
     asyncio.run(_requeue(options.settings(job=job, nats=nats), lease, tuple(shards or ())))
 
 
 async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> None:
-    async with acting(settings) as (look, found, _live):
-        one = _named(found.leases, lease, look.job)
-        if unknown := [number for number in numbers if not ranges.holds(one.set_aside, number)]:
+    async with open_active_job(settings) as (reader, found, _live):
+        one = _find_lease(found.leases, lease, reader.job)
+        if unknown := [number for number in numbers if not ranges.contains(one.failed_shards, number)]:
             raise UsageError(
-                f"shard {unknown[0]} of lease {lease!r} was not set aside", hint=f"reknit shards show {lease}"
+                f"cannot retry shard {unknown[0]} of lease {lease!r}: it was not set aside after repeated failures",
+                hint=f"list the failed shards with `reknit shards show {lease}`",
             )
-        count = len(set(numbers)) or ranges.size(one.set_aside)
+        count = len(set(numbers)) or ranges.size(one.failed_shards)
         if count:
-            await look.bus.publish(look.job, ShardsRequeued(lease=lease, shards=numbers))
-        output.note(f"{counted(count, 'shard')} of lease {lease} will be tried again")
+            await reader.bus.publish(reader.job, ShardsRequeued(lease=lease, shards=numbers))
+        output.note(f"{counted(count, 'shard')} of lease {lease} will be retried")
 
 
-async def _leases(look: JobReader) -> tuple[str, Leases]:
+async def _leases(reader: JobReader) -> tuple[str, Leases]:
     known = Leases()
-    for received in await look.log(AREAS):
-        known = see(known, received.event)
-    return look.job, known
+    for received in await reader.log(AREAS):
+        known = apply_event(known, received.event)
+    return reader.job, known
 
 
-def _named(known: Leases, name: str, job: str) -> Lease:
+def _find_lease(known: Leases, name: str, job: str) -> Lease:
     if name not in known.leases:
-        hint = did_you_mean(name, list(known.leases), "its leases") if known.leases else "it has none"
+        hint = did_you_mean(name, list(known.leases), "known leases") if known.leases else "the job has no leases"
         raise UsageError(f"job {job!r} has no lease {name!r}", hint=hint)
     return known.leases[name]
 
 
 def _rows(lease: Lease) -> list[dict[str, Any]]:
-    """A row for each range of shards that a worker holds, and for each shard that has failed."""
+    """Return the table rows of `reknit shards show`, which list the work items that are in progress or have failed."""
     held = [
         {"shards": f"{first}..{end - 1}", "state": "lapsed" if one.lapsed else "held", "worker": one.holder[0]}
         for one in lease.held
@@ -107,7 +127,7 @@ def _rows(lease: Lease) -> list[dict[str, Any]]:
         {
             "shards": str(number),
             "state": "set aside"
-            if ranges.holds(lease.set_aside, number)
+            if ranges.contains(lease.failed_shards, number)
             else f"failed {counted(len(reasons), 'time')}",
             "worker": "",
             "reason": reasons[-1],

@@ -9,16 +9,16 @@ from typing import Annotated, Any
 import typer
 
 from reknit.cli import options, status_lines
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted, RingRecovered, WorkerRegistered, WorldChanged
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, look_at, looking, status_of, told_of
+from reknit.launcher.job_reader import JobReader, open_job, read_job, status_of, status_report
 from reknit.runtime.errors import UsageError
 from reknit.status.nodes import nodes as rows_of
-from reknit.status.reducer import hear
-from reknit.status.worker_counts import TO_GET_ONE, spares_of
+from reknit.status.reducer import apply_heartbeat
+from reknit.status.worker_counts import ADD_WORKERS_HINT, spares_of
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.
@@ -26,20 +26,26 @@ _SERVICE_COLUMNS = ("name", "node", "address", "version", "pid", "health", "reas
 
 
 @app.command()
-@verb
+@command_handler
 def status(
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
-    all_jobs: Annotated[bool, typer.Option("--all", "-a", help="List all jobs that this machine knows.")] = False,
+    all_jobs: Annotated[
+        bool, typer.Option("--all", "-a", help="List all jobs in this machine's state directory.")
+    ] = False,
     membership: Annotated[
-        bool, typer.Option("--membership", help="Show the workers in ring order, and the cause of the last change.")
+        bool,
+        typer.Option("--membership", help="Show the current workers and the cause of the latest membership change."),
     ] = False,
     history: Annotated[
         bool, typer.Option("--history", help="With --membership, list every membership change of the latest run.")
     ] = False,
     nodes: Annotated[
-        bool, typer.Option("--nodes", help="Show the state, restarts and quarantine of each node.")
+        bool,
+        typer.Option(
+            "--nodes", help="Show each node's state and restart count, and whether it is quarantined after failures."
+        ),
     ] = False,
     services: Annotated[
         bool, typer.Option("--services", help="Show the address, version and health of each service.")
@@ -49,7 +55,10 @@ def status(
     ] = False,
     as_json: options.JsonFlag = False,
 ) -> None:
-    """Show the progress, workers and alerts of a job, or its membership, nodes or services."""
+    """Show a job's progress, workers and alerts.
+
+    The flags select other views: the membership, the nodes, the services, or all jobs.
+    """
     views = {"--all": all_jobs, "--membership": membership, "--nodes": nodes, "--services": services}
     selected = [flag for flag, given in views.items() if given]
     if len(selected) > 1:
@@ -70,21 +79,21 @@ def status(
     elif services:
         _show_services(settings, as_json=as_json)
     else:
-        found, live = look_at(settings, status_of)
-        told = told_of(found, live=live)
+        found, live = read_job(settings, status_of)
+        summary = status_report(found, live=live)
         if as_json:
-            output.document(told)
+            output.document(summary)
         else:
-            show(told)
+            show(summary)
 
 
-def show(told: dict[str, Any]) -> None:
-    """Write what is known of a job, for people."""
-    for name, said in status_lines.about(told):
-        output.data(f"{name:<8} {said}")
+def show(summary: dict[str, Any]) -> None:
+    """Print a job's status report as text."""
+    for name, text in status_lines.summary_lines(summary):
+        output.data(f"{name:<8} {text}")
     for columns, rows in (
-        (status_lines.worker_columns(told), status_lines.workers(told)),
-        (status_lines.ALERT, status_lines.alerts(told)),
+        (status_lines.worker_columns(summary), status_lines.workers(summary)),
+        (status_lines.ALERT, status_lines.alerts(summary)),
     ):
         if rows:
             output.data("")
@@ -92,33 +101,33 @@ def show(told: dict[str, Any]) -> None:
 
 
 def _show_jobs(settings: Settings, *, as_json: bool) -> None:
-    """Jobs known here, newest first."""
+    """Print the jobs in this machine's state directory, latest first."""
     home = Home.at(settings.control.home)
     rows: list[dict[str, Any]] = []
-    for folder in home.jobs():
-        runs = [run for run in folder.runs().nodes.values() if run.launcher.alive]
+    for directory in home.jobs():
+        runs = [run for run in directory.runs().nodes.values() if run.launcher.alive]
         rows.append(
             {
-                "job": folder.name,
+                "job": directory.name,
                 "nodes": sorted(run.node for run in runs),
-                "ended": "" if runs else folder.runs().ended or "interrupted",
+                "ended": "" if runs else directory.runs().ended or "interrupted",
                 "script": runs[0].script if runs else "",
-                "used": folder.used,
-                "path": str(folder.path),
+                "used": directory.used,
+                "path": str(directory.path),
             }
         )
     if as_json:
         output.document(rows)
         return
     if not rows:
-        output.note("no job was run here yet")
+        output.note("no jobs have been run on this machine")
         return
     output.table(
-        ("job", "state", "last used", "folder"),
+        ("job", "state", "last used", "directory"),
         [
             (
                 r["job"],
-                r["ended"] or f"runs on {', '.join(r['nodes'])}",
+                r["ended"] or f"running on {', '.join(r['nodes'])}",
                 time.strftime("%F %T", time.localtime(r["used"])),
                 r["path"],
             )
@@ -129,13 +138,13 @@ def _show_jobs(settings: Settings, *, as_json: bool) -> None:
 
 def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> None:
     if not history and not as_json:
-        found, live = look_at(settings, status_of)
+        found, live = read_job(settings, status_of)
         if found.world is not None:
-            _show_members(found.world, told_of(found, live=live))
+            _show_members(found.world, status_report(found, live=live))
         else:
-            output.note("there is no world yet: no worker has registered")
+            output.note("the job has no members yet, because no worker has registered")
         return
-    log = look_at(settings, lambda look: look.log(["job", "world", "ring", "worker"]))
+    log = read_job(settings, lambda reader: reader.log(["job", "world", "ring", "worker"]))
     log = log[max((i for i, r in enumerate(log) if isinstance(r.event, JobSubmitted)), default=0) :]
     worlds = [(r.event, r.time) for r in log if isinstance(r.event, WorldChanged)]
     recovered = {r.event.generation: r.event.seconds for r in log if isinstance(r.event, RingRecovered)}
@@ -146,11 +155,11 @@ def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> Non
     _show_history(worlds, recovered, slots, as_json=as_json)
 
 
-def _show_members(now: WorldChanged, told: dict[str, Any]) -> None:
-    state = told["state"] + (f" ({told['reason']})" if told["state"] == "degraded" else "")
+def _show_members(now: WorldChanged, summary: dict[str, Any]) -> None:
+    state = summary["state"] + (f" ({summary['reason']})" if summary["state"] == "degraded" else "")
     output.data(f"generation {now.generation}, {state}{_planned(now)}: {now.reason}")
-    if now.awaiting and told["state"] == "paused":
-        output.data(f"waiting for {now.awaiting}: {TO_GET_ONE}")
+    if now.awaiting and summary["state"] == "paused":
+        output.data(f"waiting for {now.awaiting}: {ADD_WORKERS_HINT}")
     if now.members:
         rows = [(i, m.worker, m.node, m.role, m.pid, m.address) for i, m in enumerate(now.members)]
         output.table(("ring", "worker", "node", "role", "pid", "address"), rows)
@@ -161,8 +170,8 @@ def _show_members(now: WorldChanged, told: dict[str, Any]) -> None:
 
 
 def _planned(world: WorldChanged) -> str:
-    """Planned: nobody was lost, the step in flight ended in the world before."""
-    return ", planned" if world.planned else ""
+    """Return the text ", graceful" for a membership change in which no worker failed, or else an empty string."""
+    return ", graceful" if world.planned else ""
 
 
 def _show_history(
@@ -198,27 +207,33 @@ def _show_nodes(settings: Settings, *, as_json: bool) -> None:
         output.note("no node has joined yet")
     else:
         output.table(
-            ("node", "host", "state", "workers", "in world", "restarts", "flaps", "kept out until", "seen", "reason"),
+            ("node", "host", "state", "workers", "members", "restarts", "flaps", "quarantined until", "seen", "reason"),
             [node_row(node, time.time()) for node in found],
         )
 
 
 async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
-    async with looking(settings) as look:
-        status, live = await status_of(look)
-        if any(node.up and node.heard is None for node in status.nodes.values()):
-            for pulse in await look.pulses(_HEARTBEAT_TIMEOUT):
-                status, live = hear(status, pulse, time.monotonic()), True
+    async with open_job(settings) as reader:
+        status, live = await status_of(reader)
+        if any(node.up and node.last_heartbeat is None for node in status.nodes.values()):
+            for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
+                status, live = apply_heartbeat(status, heartbeat, time.monotonic()), True
     return rows_of(status, time.monotonic(), time.time() if live else None, live=live)
 
 
 def node_row(node: dict[str, Any], wall: float) -> tuple[object, ...]:
-    """Return the row of a node in the table of `--nodes`."""
+    """Format a node's status as a table row for `reknit status --nodes`."""
     until = max(node["held_until"], node["quarantined_until"])
-    kept = f"{time.strftime('%T', time.localtime(until))} ({until - wall:.0f} s)" if until > wall else ""
-    heard = node["silent"]
-    # heartbeats are not kept: of who is not heard while we listen only what it said in the log is known
-    seen = f"{heard:.1f} s ago" if heard is not None else f"last event {_clock(node['seen'])}" if node["seen"] else ""
+    quarantined = f"{time.strftime('%T', time.localtime(until))} ({until - wall:.0f} s)" if until > wall else ""
+    heartbeat_age = node["silent"]
+    # Heartbeats are not stored. If a node sent none while this command listened, show the time of its last event.
+    seen = (
+        f"{heartbeat_age:.1f} s ago"
+        if heartbeat_age is not None
+        else f"last event {_clock(node['seen'])}"
+        if node["seen"]
+        else ""
+    )
     since = _clock(node["gone_at"]) if not node["up"] else ""
     return (
         node["node"],
@@ -228,7 +243,7 @@ def node_row(node: dict[str, Any], wall: float) -> tuple[object, ...]:
         node["members"],
         node["restarts"],
         node["flaps"],
-        kept if node["state"] != "gone" else "",
+        quarantined if node["state"] != "gone" else "",
         seen,
         node["reason"],
     )
@@ -239,22 +254,22 @@ def _clock(at: float) -> str:
 
 
 def _show_services(settings: Settings, *, as_json: bool) -> None:
-    rows = list(look_at(settings, _read_services).values())
+    rows = list(read_job(settings, _read_services).values())
     if as_json:
         output.document(rows)
     elif not rows:
-        output.note("no service answers: is the job running?")
+        output.note("no service replied; check that the job is running")
     else:
         output.table(_SERVICE_COLUMNS, [[row[column] or "-" for column in _SERVICE_COLUMNS] for row in rows])
 
 
 async def _follow_services(settings: Settings, *, as_json: bool) -> None:
-    async with looking(settings) as look:
-        if not look.live:
-            output.note("the job's broker is not running: nothing will change")
+    async with open_job(settings) as reader:
+        if not reader.live:
+            output.note("the job's broker is not running, so there will be no changes")
         before: dict[str, dict[str, Any]] = {}
         while True:
-            now = await _read_services(look)
+            now = await _read_services(reader)
             for id_ in sorted(before.keys() | now.keys()):
                 if before.get(id_) != now.get(id_):
                     what = "joined" if id_ not in before else "changed" if id_ in now else "left"
@@ -264,10 +279,10 @@ async def _follow_services(settings: Settings, *, as_json: bool) -> None:
             before = now
 
 
-async def _read_services(look: JobReader) -> dict[str, dict[str, Any]]:
-    """Id -> what stands in the table, sorted by name; services of others that share the broker are among them."""
-    found = await look.bus.micro.ask(_SERVICE_TIMEOUT)
-    rows = {id_: {**said, **said.get("metadata", {})} for id_, said in found.items()}
+async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
+    """Return the table row of each service by instance ID, including services of other applications on the broker."""
+    found = await reader.bus.micro.ask(_SERVICE_TIMEOUT)
+    rows = {id_: {**info, **info.get("metadata", {})} for id_, info in found.items()}
     shown = {
         id_: {"id": id_, **{column: row.get(column, "") for column in _SERVICE_COLUMNS}} for id_, row in rows.items()
     }

@@ -1,4 +1,4 @@
-"""`reknit top`: a job's state on the whole terminal, always new, with keys to drain and scale."""
+"""`reknit top`: a live, full-screen view of a job, with keys to drain and scale."""
 
 from __future__ import annotations
 
@@ -8,29 +8,30 @@ import sys
 from rich.console import Console
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.cli.top.app import Top
 from reknit.config.settings import Settings
 from reknit.launcher import output
-from reknit.launcher.job_reader import looking, status_of, told_of
+from reknit.launcher.job_reader import open_job, status_of, status_report
 
 from .status import show
 
 
 @app.command()
-@verb
+@command_handler
 def top(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> None:
-    """Watch a job: what `reknit status` says, always new; keys drain a worker or a node, or scale. q quits.
+    """Watch a job in a live, full-screen view.
 
-    Into a pipe, and of a job that nobody runs, it is said once.
+    Shows the same information as `reknit status`. Press d to drain the selected worker, D to drain its node, s to scale
+    and q to quit. If stdout is not a terminal or the job's broker is not running, the status is printed once.
     """
     asyncio.run(_top(options.settings(job=job, nats=nats)))
 
 
 async def _top(settings: Settings) -> None:
-    async with looking(settings) as look:
-        if look.live and output.at_terminal(sys.stdout):
-            await Top(look).run(Console())
+    async with open_job(settings) as reader:
+        if reader.live and output.at_terminal(sys.stdout):
+            await Top(reader).run(Console())
             return
-        found, live = await status_of(look)
-    show(told_of(found, live=live))
+        found, live = await status_of(reader)
+    show(status_report(found, live=live))

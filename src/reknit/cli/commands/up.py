@@ -1,4 +1,4 @@
-"""`reknit up`: start a broker and the four services in the background."""
+"""`reknit up`: start a NATS broker and the control plane services in the background."""
 
 from __future__ import annotations
 
@@ -7,30 +7,36 @@ from typing import Annotated
 import typer
 
 from reknit.cli import options
-from reknit.cli.app import app, verb
+from reknit.cli.app import app, command_handler
 from reknit.config.settings import doc_of
 from reknit.launcher import shared_control_plane
 
 
 @app.command()
-@verb
+@command_handler
 def up(
     *,
     host: Annotated[
         str | None,
-        typer.Option("--host", metavar="ADDR", help="Address that the broker listens on; 127.0.0.1 by default."),
+        typer.Option("--host", metavar="ADDR", help="Address that the broker listens on. Default: 127.0.0.1."),
     ] = None,
     port: Annotated[
-        str | None, typer.Option("--port", metavar="PORT", help="Port of the broker; 0: the one before, or a free one.")
+        str | None,
+        typer.Option(
+            "--port", metavar="PORT", help="Port of the broker. 0 reuses the previous port, or selects a free one."
+        ),
     ] = None,
     standby: Annotated[
         bool | None, typer.Option("--standby/--no-standby", help=doc_of("standby"), show_default=False)
     ] = None,
-    foreground: Annotated[bool, typer.Option("--foreground", help="Stay here until SIGTERM or Ctrl-C.")] = False,
+    foreground: Annotated[
+        bool, typer.Option("--foreground", help="Run in the foreground until SIGTERM or Ctrl-C.")
+    ] = False,
 ) -> int:
-    """Start a broker and the four services in the background; `reknit down` ends them.
+    """Start a shared broker and services in the background.
 
-    They serve any number of jobs. What dies is started again on the same store and port.
+    Any number of jobs can use them until you run `reknit down`. If the broker or a service exits, it is restarted with
+    the same data and port.
     """
     settings = options.settings(host=host, port=port, standby=standby)
     return shared_control_plane.start(settings, foreground=foreground)

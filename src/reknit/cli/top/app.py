@@ -18,18 +18,18 @@ from rich.live import Live
 
 from reknit.bus.bus import Received
 from reknit.cli import status_lines
-from reknit.events import AnyPulse, DrainAsked, JobScaled, WorkerHeartbeat
-from reknit.launcher.job_reader import JobReader, told_of
+from reknit.events import AnyHeartbeat, DrainRequested, JobScaled, WorkerHeartbeat
+from reknit.launcher.job_reader import JobReader, status_report
 from reknit.runtime.errors import ReknitError
 from reknit.status import requests
-from reknit.status.reducer import hear, see
+from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import Status
 
 from .drawing import draw
-from .screen import Asked, Drain, Quit, Scale, Screen, press
+from .screen import Action, Drain, Quit, Scale, Screen, press
 
-EVERY = 0.25  # seconds between two pictures
-SILENT = 5.0  # seconds without any heartbeat after which nobody seems to run the job
+REDRAW_INTERVAL = 0.25  # Seconds between redraws.
+HEARTBEAT_TIMEOUT = 5.0  # Seconds without a heartbeat after which the job is shown as interrupted.
 _NAMES = {
     b"\x1b[A": "up",
     b"\x1bOA": "up",
@@ -47,14 +47,14 @@ _KEY = re.compile(rb"\x1b[\[O][0-9;]*[A-Za-z~]|\x1b|[^\x1b]")
 
 
 def keys_in(data: bytes) -> list[str]:
-    """Return the keys that some bytes stand for: a character, or a name such as `up`; unknown ones are left out."""
+    """Decode terminal input into characters and key names such as `up`. Unknown sequences are dropped."""
     found = [_NAMES.get(key) or key.decode("ascii", "ignore") for key in _KEY.findall(data)]
     return [key for key in found if key in _NAMES.values() or (len(key) == 1 and key.isprintable())]
 
 
 @contextlib.contextmanager
 def _unbuffered_keys() -> Iterator[int]:
-    """Have stdin, a terminal, give each key at once and not show it; yields its file descriptor."""
+    """Put the terminal on stdin into cbreak mode (unbuffered, no echo), and yield its file descriptor."""
     fd = sys.stdin.fileno()
     before = termios.tcgetattr(fd)
     try:
@@ -65,48 +65,50 @@ def _unbuffered_keys() -> Iterator[int]:
 
 
 class Top:
-    """One screen over one job."""
+    """The interactive, full-screen view of a job that `reknit top` displays."""
 
-    def __init__(self, look: JobReader) -> None:
-        self._look = look
-        self._status = Status(look.job)
-        self._heard = time.monotonic()
-        self._pulses: dict[str, AnyPulse] = {}  # the newest of each member since the last picture
+    def __init__(self, reader: JobReader) -> None:
+        self._reader = reader
+        self._status = Status(reader.job)
+        self._last_heartbeat = time.monotonic()
+        self._heartbeats: dict[str, AnyHeartbeat] = {}  # The latest heartbeat of each member since the last redraw.
         self._screen = Screen()
-        self._wanted: asyncio.Queue[Asked] = asyncio.Queue()
+        self._actions: asyncio.Queue[Action] = asyncio.Queue()
         self._changed = asyncio.Event()
 
     async def run(self, console: Console) -> None:
-        """Show the job until the person has seen enough."""
-        await self._look.bus.follow(self._on_event, job=self._look.job)
-        await self._look.bus.pulses(self._on_pulse, job=self._look.job)
+        """Display the job's live status in the terminal until the user quits."""
+        await self._reader.bus.follow(self._on_event, job=self._reader.job)
+        await self._reader.bus.subscribe_heartbeats(self._on_heartbeat, job=self._reader.job)
         with self._keys() as keys, Live(console=console, screen=True, auto_refresh=False) as screen:
             while True:
-                screen.update(draw(self._told(), self._screen, console.height, keys=keys), refresh=True)
+                screen.update(draw(self._report(), self._screen, console.height, keys=keys), refresh=True)
                 self._changed.clear()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._changed.wait(), EVERY)
-                while not self._wanted.empty():
-                    asked = self._wanted.get_nowait()
-                    if isinstance(asked, Quit):
+                    await asyncio.wait_for(self._changed.wait(), REDRAW_INTERVAL)
+                while not self._actions.empty():
+                    action = self._actions.get_nowait()
+                    if isinstance(action, Quit):
                         return
-                    await self._ask(asked)
+                    await self._perform(action)
 
     def _on_event(self, received: Received) -> None:
-        self._status = see(self._status, received.event, time.monotonic(), received.time, received.seq)
+        self._status = apply_event(self._status, received.event, time.monotonic(), received.time, received.seq)
 
-    def _on_pulse(self, _job: str, pulse: AnyPulse) -> None:
-        self._heard = time.monotonic()
-        self._pulses[pulse.worker if isinstance(pulse, WorkerHeartbeat) else f"node {pulse.node}"] = pulse
+    def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
+        self._last_heartbeat = time.monotonic()
+        self._heartbeats[heartbeat.worker if isinstance(heartbeat, WorkerHeartbeat) else f"node {heartbeat.node}"] = (
+            heartbeat
+        )
 
-    def _told(self) -> dict[str, Any]:
-        while self._pulses:
-            self._status = hear(self._status, self._pulses.popitem()[1], self._heard)
-        return told_of(self._status, live=time.monotonic() - self._heard < SILENT)
+    def _report(self) -> dict[str, Any]:
+        while self._heartbeats:
+            self._status = apply_heartbeat(self._status, self._heartbeats.popitem()[1], self._last_heartbeat)
+        return status_report(self._status, live=time.monotonic() - self._last_heartbeat < HEARTBEAT_TIMEOUT)
 
     @contextlib.contextmanager
     def _keys(self) -> Iterator[bool]:
-        """Take keys while inside; False if nobody can press any."""
+        """Handle key presses while the context is active. Yields False if stdin is not a terminal."""
         if not sys.stdin.isatty():
             yield False
             return
@@ -120,25 +122,25 @@ class Top:
 
     def _on_keys(self, fd: int) -> None:
         data = os.read(fd, 1024)
-        workers = [(str(row[0]), str(row[1])) for row in status_lines.workers(self._told())]
-        for key in keys_in(data) if data else ["q"]:  # the terminal is gone
-            self._screen, asked = press(self._screen, key, workers)
-            if asked is not None:
-                self._wanted.put_nowait(asked)
+        workers = [(str(row[0]), str(row[1])) for row in status_lines.workers(self._report())]
+        for key in keys_in(data) if data else ["q"]:  # End of input means that the terminal was closed.
+            self._screen, action = press(self._screen, key, workers)
+            if action is not None:
+                self._actions.put_nowait(action)
         self._changed.set()
 
-    async def _ask(self, asked: Drain | Scale) -> None:
+    async def _perform(self, action: Drain | Scale) -> None:
         try:
-            event: DrainAsked | JobScaled
-            match asked:
+            event: DrainRequested | JobScaled
+            match action:
                 case Drain(target):
-                    event, said = requests.drain(self._status, target), f"{target} is asked to leave"
+                    event, message = requests.drain(self._status, target), f"requested that {target} leave"
                 case Scale(workers):
-                    event, said = (
+                    event, message = (
                         requests.scale(self._status, workers),
-                        f"{workers} active workers are asked for",
+                        f"requested {workers} active workers",
                     )
-            await self._look.bus.publish(self._look.job, event)
+            await self._reader.bus.publish(self._reader.job, event)
         except ReknitError as error:
-            said = f"{error}" + (f"; {error.hint}" if error.hint else "")
-        self._screen = Screen(chosen=self._screen.chosen, said=said)
+            message = f"{error}" + (f"; {error.hint}" if error.hint else "")
+        self._screen = Screen(selected=self._screen.selected, message=message)

@@ -1,57 +1,60 @@
-"""What the keys of `reknit top` do: a worker is chosen, a drain or a scaling asked for and confirmed. Pure."""
+"""Key handling for `reknit top`: selecting a worker, and confirming a drain or a scale request. Performs no I/O."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
 
-PAGE = 10  # workers that a page key goes over
+PAGE = 10  # Number of rows that Page Up and Page Down move.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Drain:
-    """Take a worker or a node out."""
+    """A user's request in `reknit top` to gracefully remove a worker or node from the job."""
 
     target: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Scale:
-    """Have so many workers."""
+    """A request to change the number of active workers."""
 
     workers: int
 
 
 class Quit:
-    """Leave the screen."""
+    """A request to exit `reknit top`."""
 
 
-Asked = Drain | Scale | Quit
+Action = Drain | Scale | Quit
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Screen:
-    """What a person has chosen and typed so far."""
+    """The user's current selection and input in `reknit top`."""
 
-    chosen: str = ""  # a worker
-    typed: str | None = None  # digits of a number of workers, None: nobody types one
-    confirm: Drain | Scale | None = None  # waits for a yes
-    said: str = ""  # what came of the last thing that was asked for
+    selected: str = ""  # Name of the selected worker.
+    typed: str | None = None  # The worker count typed so far; None if that prompt is not open.
+    confirm: Drain | Scale | None = None  # The request that is waiting for confirmation.
+    message: str = ""  # Result of the latest request.
 
     @property
     def prompt(self) -> str:
-        """What the person is asked now, or told; empty: nothing."""
+        """The question or message to show at the bottom of the screen; empty if there is none."""
         match self.confirm:
             case Drain(target):
-                return f"take {target} out of the job? y / n"
+                return f"drain {target}? y / n"
             case Scale(workers):
                 return f"scale the job to {workers} active workers? y / n"
-        return f"number of active workers: {self.typed}_  (enter, or esc)" if self.typed is not None else self.said
+        return f"number of active workers: {self.typed}_  (enter, or esc)" if self.typed is not None else self.message
 
 
-def press(screen: Screen, key: str, workers: Sequence[tuple[str, str]]) -> tuple[Screen, Asked | None]:
-    """A key was pressed, while these workers were shown (name, node): the screen after it, and what is asked for."""
-    plain = dataclasses.replace(screen, typed=None, confirm=None, said="")
+def press(screen: Screen, key: str, workers: Sequence[tuple[str, str]]) -> tuple[Screen, Action | None]:
+    """Handle a key press in `reknit top`. Return the new screen state and the action to perform, if any.
+
+    `workers` holds the name and node of each displayed worker.
+    """
+    plain = dataclasses.replace(screen, typed=None, confirm=None, message="")
     if screen.confirm is not None:
         return plain, screen.confirm if key in ("y", "Y") else None
     if screen.typed is not None:
@@ -62,12 +65,12 @@ def press(screen: Screen, key: str, workers: Sequence[tuple[str, str]]) -> tuple
 def _choose(plain: Screen, key: str, nodes: dict[str, str]) -> Screen:
     match key:
         case "up" | "k" | "down" | "j" | "page up" | "page down":
-            far = {"up": -1, "k": -1, "down": 1, "j": 1, "page up": -PAGE, "page down": PAGE}[key]
-            return dataclasses.replace(plain, chosen=_moved(plain.chosen, far, list(nodes)))
-        case "d" | "D" if plain.chosen in nodes:
-            return dataclasses.replace(plain, confirm=Drain(plain.chosen if key == "d" else nodes[plain.chosen]))
+            offset = {"up": -1, "k": -1, "down": 1, "j": 1, "page up": -PAGE, "page down": PAGE}[key]
+            return dataclasses.replace(plain, selected=_moved(plain.selected, offset, list(nodes)))
+        case "d" | "D" if plain.selected in nodes:
+            return dataclasses.replace(plain, confirm=Drain(plain.selected if key == "d" else nodes[plain.selected]))
         case "d" | "D":
-            return dataclasses.replace(plain, said="choose a worker first, with the arrow keys")
+            return dataclasses.replace(plain, message="select a worker with the arrow keys first")
         case "s" | "S":
             return dataclasses.replace(plain, typed="")
     return plain
@@ -84,9 +87,9 @@ def _type(screen: Screen, plain: Screen, key: str) -> Screen:
     return plain if key in ("escape", "enter", "q") else screen
 
 
-def _moved(chosen: str, far: int, names: list[str]) -> str:
+def _moved(selected: str, offset: int, names: list[str]) -> str:
     if not names:
         return ""
-    if chosen not in names:
-        return names[0] if far > 0 else names[-1]
-    return names[min(max(names.index(chosen) + far, 0), len(names) - 1)]
+    if selected not in names:
+        return names[0] if offset > 0 else names[-1]
+    return names[min(max(names.index(selected) + offset, 0), len(names) - 1)]

@@ -1,12 +1,11 @@
-"""Traces: one for each story that a run has to tell, through every process that has a part in it.
+"""Distributed tracing with OpenTelemetry. Each incident, such as a worker failure, is one trace across processes.
 
-A story is a `Root`: a moment, what happened in it, and its traceparent. It is sent at once, and what happens to a
-worker is opened by a process that outlives it: no trace is left without its beginning. All else is `add(trace, …)`: a
-span that is over, below the root, from any process that was told the traceparent. Without `setup`, or with an empty
-traceparent, all of it does nothing and costs next to nothing.
+A trace starts with a `Root` span, which marks an instant and is exported immediately. A worker's traces are started by
+a process that outlives the worker, so that the root is never lost. Any process that has the `traceparent` can then call
+`add` to record a completed child span. Without `setup`, or with an empty `traceparent`, all calls are cheap no-ops.
 
-Why the root has no length, and why nothing is nested deeper: what follows from a death takes place after it, on other
-hosts. Jaeger takes a short span that lies outside of a longer parent on another host for a wrong clock and moves it.
+The root has no duration, and spans are not nested further, because recovery happens after the failure and on other
+hosts. Jaeger treats a span outside a longer parent on another host as clock skew and would shift it.
 """
 
 from __future__ import annotations
@@ -36,35 +35,41 @@ _W3C = TraceContextTextMapPropagator()
 _provider: TracerProvider | None = None
 _tracer: otel.Tracer = otel.NoOpTracer()
 _ids: TraceIds | None = None
-_owner = 0  # pid of the process that made it: a fork must not write into its parent's file
+_owner = 0  # PID that created the provider. A forked child must not write to its parent's file.
 
 
-def setup(service: str, *, instance: str = "", **ours: str) -> None:
-    """Begin to record spans of this process, if the environment asks for it; a second call changes nothing.
+def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None:
+    """Start recording this process's spans if tracing is enabled in the environment. Repeated calls have no effect.
 
-    After a fork, not before. `service` is the kind of process, `instance` which of them; `ours`: job, run, node,
-    worker.
+    Call this after forking. `service` is the kind of process, and `instance` identifies it among those of its kind.
+    Keyword arguments such as `job`, `run`, `node` and `worker` become `reknit.*` resource attributes.
     """
-    global _provider, _tracer, _owner, _ids  # noqa: PLW0603 - one provider a process
+    global _provider, _tracer, _owner, _ids  # noqa: PLW0603 - one provider per process
     if _provider is not None and _owner == os.getpid():
         return
     directory = os.environ.get(TRACE_DIR, "")
     if environment.disabled(os.environ) or not (directory or environment.exporters(os.environ)):
         return
-    from . import span_exporters  # noqa: PLC0415 - 100 ms that only those pay who record
+    from . import span_exporters  # noqa: PLC0415 - takes 100 ms and is needed only for tracing
 
-    _provider = span_exporters.provider(service, instance, ours, directory=Path(directory) if directory else None)
+    _provider = span_exporters.provider(
+        service, instance, reknit_attributes, directory=Path(directory) if directory else None
+    )
     _ids = _provider.id_generator if isinstance(_provider.id_generator, span_exporters.TraceIds) else None
     _tracer = _provider.get_tracer("reknit")
     _owner = os.getpid()
 
 
 class Root:
-    """The beginning of a story; nothing is sent before `send`.
+    """The root span of a trace. It is not recorded until `send` or `end` is called.
 
-    `name` is what happened, e.g. `worker.died`, `at` when, in nanoseconds since the epoch, 0: now; `error` what went
-    wrong, "" if nothing did. The attributes are ours, without their prefix `reknit.`. What several processes know of
-    without a word is `named`: the same name is the same trace, and one of them sends the root.
+    Args:
+        name: The span name, such as `worker.died`.
+        at: Unix time in nanoseconds. 0 means now.
+        error: The error message, if the span represents a failure.
+        attributes: Span attributes, to which the prefix `reknit.` is added.
+        named: A string from which the trace ID is derived, so that several processes can use the same trace without
+            communicating. Only one of them should send the root.
     """
 
     def __init__(
@@ -77,54 +82,57 @@ class Root:
         named: str = "",
     ) -> None:
         self._at = at or time.time_ns()
-        # an empty context: a span that the user's script has open in this thread is no parent of ours
+        # Use an empty context, so that a span opened by the user's script does not become the parent.
         with _ids.named(named) if named and _ids is not None else contextlib.nullcontext():
             self._span = _start(name, Context(), self._at, error, attributes or {})
         carrier: dict[str, str] = {}
         _W3C.inject(carrier, otel.set_span_in_context(self._span, Context()))
-        self.trace = carrier.get("traceparent", "")  # the traceparent to pass on, "" if nothing is recorded
+        self.trace = carrier.get("traceparent", "")  # Empty if tracing is disabled.
 
     def send(self) -> None:
-        """Record it, and let the collector have it before anything that follows."""
+        """Record the root span and export it immediately, so that it arrives before its children."""
         if self.trace:
             self.end()
             threading.Thread(target=flush, name="trace", daemon=True).start()
 
     def end(self) -> None:
-        """Record it; the collector gets it with whatever is sent next."""
+        """Record the root span, to be exported with the next batch."""
         self._span.end(self._at)
 
 
 def add(
-    trace: str, name: str, began: int, ended: int, *, error: str = "", attributes: Mapping[str, Value] | None = None
+    trace: str, name: str, start: int, end: int, *, error: str = "", attributes: Mapping[str, Value] | None = None
 ) -> None:
-    """Record a span that is over, below the root of a trace; nothing if `trace` is no traceparent."""
+    """Record a completed span as a child of the root span that the W3C `traceparent` value `trace` identifies.
+
+    `start` and `end` are Unix times in nanoseconds. If `trace` is invalid, nothing is recorded.
+    """
     context = context_from(trace)
     if context:
-        # longer than its root: see above
-        _start(name, context, began, error, attributes or {}).end(max(ended, began + 1000))
+        # The span must be longer than its root, or Jaeger shifts it.
+        _start(name, context, start, error, attributes or {}).end(max(end, start + 1000))
 
 
 def same(one: str, other: str) -> bool:
-    """True if two traceparents are of one trace."""
+    """Return whether two `traceparent` values belong to the same trace."""
     return one[3:35] == other[3:35]
 
 
 def context_from(trace: str) -> Context:
-    """Return a context whose current span is the remote one of a traceparent; an empty context if it is not valid."""
-    # printable: its pattern takes one with the end of a line behind it too
+    """Return a context for the remote span in a `traceparent`, or an empty context if it is invalid."""
+    # The propagator's regular expression would accept a trailing newline.
     return _W3C.extract({"traceparent": trace} if trace.isprintable() else {}, Context())
 
 
 def flush(timeout: float = 2.0) -> None:
-    """Send what is not sent yet to the collector; files have everything already."""
+    """Export all pending trace spans to the OpenTelemetry collector. Local trace files do not need to be flushed."""
     if _provider is not None:
         _provider.force_flush(int(timeout * 1000))
 
 
 def _start(name: str, context: Context, at: int, error: str, attributes: Mapping[str, Value]) -> otel.Span:
-    ours = {f"reknit.{key}": value for key, value in attributes.items()}
-    span = _tracer.start_span(name, context, attributes=ours, start_time=at)
+    reknit_attributes = {f"reknit.{key}": value for key, value in attributes.items()}
+    span = _tracer.start_span(name, context, attributes=reknit_attributes, start_time=at)
     if error:
         span.set_status(otel.Status(otel.StatusCode.ERROR, error))
     return span

@@ -1,4 +1,4 @@
-"""What all spans of a process say of it: OpenTelemetry's own attributes, and ours below `reknit.`."""
+"""Builds the OpenTelemetry resource that describes this process, with standard and `reknit.*` attributes."""
 
 from __future__ import annotations
 
@@ -15,44 +15,49 @@ from opentelemetry.util.types import AnyValue
 _MACHINE = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 
-def resource_of(service: str, instance: str, ours: Mapping[str, str]) -> Resource:
-    """Return the resource of this process.
+def resource_of(service: str, instance: str, reknit_attributes: Mapping[str, str]) -> Resource:
+    """Return the OpenTelemetry resource for this process.
 
-    `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` may change what kind of process and which host it is, not which
-    of many processes: they all inherit the same variables.
+    `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` can override the service and host attributes. They cannot
+    override the instance attributes, because all processes inherit the same variables.
     """
     addresses = _addresses()
-    kind: dict[str, AnyValue] = {
+    defaults: dict[str, AnyValue] = {
         "service.name": service,
         "service.namespace": "reknit",
         "service.version": importlib.metadata.version("reknit"),
         "host.name": socket.gethostname(),
         "host.id": _machine(),
         "host.ip": addresses,
-        # Jaeger before 2.0 tells hosts apart by this one alone, and takes spans of different hosts for badly timed
+        # Jaeger before 2.0 identifies hosts only by this attribute when it adjusts for clock skew.
         "ip": addresses[0],
     }
-    which: dict[str, AnyValue] = {
+    identity: dict[str, AnyValue] = {
         "service.instance.id": instance or f"{service}-{os.getpid()}",
         "process.pid": os.getpid(),
     }
-    which |= {f"reknit.{key}": value for key, value in ours.items() if value}
-    return Resource.create(kind).merge(OTELResourceDetector().detect()).merge(Resource(which))
+    identity |= {f"reknit.{key}": value for key, value in reknit_attributes.items() if value}
+    return Resource.create(defaults).merge(OTELResourceDetector().detect()).merge(Resource(identity))
 
 
 def _machine() -> str:
-    """An id that all processes of this machine find; its name, where it has none (in most containers)."""
+    """Return the machine ID, or the host name if there is none, as in most containers."""
     for file in _MACHINE:
         try:
-            if said := file.read_text().strip():
-                return said
+            if machine_id := file.read_text().strip():
+                return machine_id
         except OSError:
             continue
     return socket.gethostname()
 
 
 def _addresses() -> list[str]:
-    """Addresses that others may know this host by; the loopback one if there is no other."""
+    """Return this host's external IP addresses, or the loopback address if it has none."""
     families = {socket.AF_INET, socket.AF_INET6}
-    found = [a.address for many in psutil.net_if_addrs().values() for a in many if a.family in families]
+    found = [
+        a.address
+        for addresses_of_interface in psutil.net_if_addrs().values()
+        for a in addresses_of_interface
+        if a.family in families
+    ]
     return [a for a in found if not a.startswith(("127.", "::1", "fe80:"))] or ["127.0.0.1"]

@@ -1,8 +1,8 @@
-"""Where spans go: a file of JSON lines that is ours, and whatever OpenTelemetry's own variables name.
+"""Exports spans to reknit's JSON Lines trace file and to the exporters configured by `OTEL_*` variables.
 
-The file has one line a span, written as the span ends: it is there even if the process is killed a moment later. It is
-written whatever is sampled and exported; collectors get what `OTEL_TRACES_SAMPLER`, `OTEL_TRACES_EXPORTER` and
-`OTEL_EXPORTER_OTLP_*` say, which the SDK reads itself wherever it can.
+Each span is appended to the file as soon as it ends, so it survives if the process is killed. The file contains every
+span regardless of sampling. Collectors receive spans according to `OTEL_TRACES_SAMPLER`, `OTEL_TRACES_EXPORTER` and
+`OTEL_EXPORTER_OTLP_*`.
 """
 
 from __future__ import annotations
@@ -34,26 +34,30 @@ from .resource import resource_of
 _log = log.get("telemetry")
 
 
-def provider(service: str, instance: str, ours: Mapping[str, str], *, directory: Path | None) -> TracerProvider:
-    """Return a provider for this process; not the global one, which belongs to the user's script."""
-    made = TracerProvider(resource=resource_of(service, instance, ours), id_generator=TraceIds())
+def provider(
+    service: str, instance: str, reknit_attributes: Mapping[str, str], *, directory: Path | None
+) -> TracerProvider:
+    """Create a tracer provider for this process. The global provider is left to the user's script."""
+    tracer_provider = TracerProvider(
+        resource=resource_of(service, instance, reknit_attributes), id_generator=TraceIds()
+    )
     if directory is not None:
-        # set before the first tracer is made: tracers keep the sampler that they were made with
-        made.sampler = _RecordAll(made.sampler)
+        # Set this before creating a tracer, because tracers keep their initial sampler.
+        tracer_provider.sampler = _RecordAll(tracer_provider.sampler)
         try:
             directory.mkdir(0o700, parents=True, exist_ok=True)
-            made.add_span_processor(_File(directory / f"{service}-{os.getpid()}.jsonl"))
+            tracer_provider.add_span_processor(_File(directory / f"{service}-{os.getpid()}.jsonl"))
         except OSError as error:
-            _log.warning("no trace file", directory=str(directory), reason=str(error))
+            _log.warning("failed to open the trace file", directory=str(directory), reason=str(error))
     for exporter in _exporters(os.environ):
-        # A collector that is away must not hold up the end of a process; who knows better has variables for both.
+        # Use short default timeouts, so that an unavailable collector does not delay process exit.
         delay = None if "OTEL_BSP_SCHEDULE_DELAY" in os.environ else 500
-        patience = None if "OTEL_BSP_EXPORT_TIMEOUT" in os.environ else 2000
-        made.add_span_processor(
-            BatchSpanProcessor(exporter, schedule_delay_millis=delay, export_timeout_millis=patience)
+        timeout_ms = None if "OTEL_BSP_EXPORT_TIMEOUT" in os.environ else 2000
+        tracer_provider.add_span_processor(
+            BatchSpanProcessor(exporter, schedule_delay_millis=delay, export_timeout_millis=timeout_ms)
         )
     isolate_exporter_randomness()
-    return made
+    return tracer_provider
 
 
 def _exporters(env: Mapping[str, str]) -> list[SpanExporter]:
@@ -61,28 +65,30 @@ def _exporters(env: Mapping[str, str]) -> list[SpanExporter]:
     for name in environment.exporters(env):
         try:
             found.append(_exporter(name, env))
-        except Exception as error:  # noqa: BLE001 - another's code, and no reason to stop a training
-            _log.warning("traces are not sent", exporter=name, reason=str(error))
+        except Exception as error:  # noqa: BLE001 - third-party code must not stop training
+            _log.warning(
+                "failed to create a trace exporter; its traces will not be sent", exporter=name, reason=str(error)
+            )
     return found
 
 
 def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
     if name == "otlp":
         name = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}.get(environment.protocol(env), name)
-    # the names that the SDK's packages register, and any other that is installed
+    # Entry points cover both the SDK's exporters and third-party ones.
     (entry, *_) = importlib.metadata.entry_points(group="opentelemetry_traces_exporter", name=name) or (None,)
     if entry is None:
         raise LookupError(f"no exporter {name!r} is installed")
-    patient = not name.startswith("otlp") or "OTEL_EXPORTER_OTLP_TIMEOUT" in env
-    made: SpanExporter = entry.load()(**({} if patient else {"timeout": 2}))
-    return made
+    keep_timeout = not name.startswith("otlp") or "OTEL_EXPORTER_OTLP_TIMEOUT" in env
+    exporter: SpanExporter = entry.load()(**({} if keep_timeout else {"timeout": 2}))
+    return exporter
 
 
 class TraceIds(RandomIdGenerator):
-    """Generates random IDs, except for a named root span, whose IDs are derived from its name.
+    """Generates OpenTelemetry trace and span IDs, either randomly or deterministically from a name.
 
-    The SDK's generator uses Python's global generator. Workers seed that identically, so their IDs would collide, and
-    drawing from it would change what the script computes.
+    The SDK's default generator uses Python's global RNG. All workers seed that identically, so their IDs would collide,
+    and using it would change the script's random numbers.
     """
 
     def __init__(self) -> None:
@@ -90,7 +96,7 @@ class TraceIds(RandomIdGenerator):
 
     @contextlib.contextmanager
     def named(self, name: str) -> Iterator[None]:
-        """Give the next trace, and the next span, of this thread the ids that follow from a name."""
+        """Derive this thread's next trace ID and span ID from `name`."""
         self._wanted.trace = xxhash.xxh3_128_intdigest(name.encode())
         self._wanted.span = xxhash.xxh3_64_intdigest(name.encode(), seed=1)
         try:
@@ -99,18 +105,18 @@ class TraceIds(RandomIdGenerator):
             self._wanted.trace = self._wanted.span = 0
 
     def generate_trace_id(self) -> int:
-        """Return the wanted one, or a random one."""
+        """Return a random trace ID, or a deterministic one inside the `named` context manager."""
         wanted, self._wanted.trace = getattr(self._wanted, "trace", 0), 0
         return wanted or 1 + secrets.randbelow(2**128 - 1)
 
     def generate_span_id(self) -> int:
-        """Return the wanted one, or a random one."""
+        """Return a random span ID, or a deterministic one inside the `named` context manager."""
         wanted, self._wanted.span = getattr(self._wanted, "span", 0), 0
         return wanted or 1 + secrets.randbelow(2**64 - 1)
 
 
 class _RecordAll(Sampler):
-    """What the chosen sampler drops is recorded all the same, but not sampled: the file has it, collectors do not."""
+    """An OpenTelemetry sampler that records every span for the local trace file, but exports only the sampled ones."""
 
     def __init__(self, chosen: Sampler) -> None:
         self._chosen = chosen
@@ -125,38 +131,38 @@ class _RecordAll(Sampler):
         links: Sequence[Link] | None = None,
         trace_state: TraceState | None = None,
     ) -> SamplingResult:
-        """Ask the chosen one."""
+        """Return the wrapped sampler's decision, with `DROP` replaced by `RECORD_ONLY`."""
         result = self._chosen.should_sample(parent_context, trace_id, name, kind, attributes, links, trace_state)
         if result.decision is Decision.DROP:
             return SamplingResult(Decision.RECORD_ONLY, attributes, result.trace_state)
         return result
 
     def get_description(self) -> str:
-        """Return the chosen one's."""
+        """Return the description of the wrapped OpenTelemetry sampler."""
         return self._chosen.get_description()
 
 
 class _File(SpanProcessor):
-    """Appends one JSON line a span, in one write."""
+    """A span processor that appends each span to a file as one line of JSON, with a single write."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
     def on_end(self, span: ReadableSpan) -> None:
-        """Write it."""
+        """Append a finished span to the trace file as one line of JSON."""
         try:
             os.write(self._file, (json.dumps(_plain(span)) + "\n").encode())
         except OSError as error:
-            _log.warning("span not written", reason=str(error))
+            _log.warning("failed to write a span to the trace file", reason=str(error))
 
 
 def _plain(span: ReadableSpan) -> dict[str, object]:
-    """One span as plain values; times are nanoseconds since the epoch."""
-    context, about = span.get_span_context(), span.resource.attributes
+    """Convert a span to a JSON-serializable dict, with times as Unix nanoseconds."""
+    context, resource_attributes = span.get_span_context(), span.resource.attributes
     return {
         "name": span.name,
-        "service": about.get("service.name"),
-        "instance": about.get("service.instance.id"),
+        "service": resource_attributes.get("service.name"),
+        "instance": resource_attributes.get("service.instance.id"),
         "pid": os.getpid(),
         "trace": f"{context.trace_id:032x}" if context else "",
         "span": f"{context.span_id:016x}" if context else "",

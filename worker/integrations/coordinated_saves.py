@@ -1,7 +1,7 @@
-"""Takeover of a Trainer's checkpoint: if the main process dies before it has saved, its successor saves instead.
+"""Failover for a Trainer's checkpoint: if the main process dies before it has saved, its successor saves instead.
 
-The other workers wait at the same point of the script until the event log reports that the checkpoint is on disk.
-They cannot continue earlier, because the next step overwrites the weights that the checkpoint must contain.
+The other workers wait at the same point of the script until the event log reports that the checkpoint is on disk. They
+cannot continue earlier, because the next step overwrites the weights that the checkpoint must contain.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from reknit.worker.training.step_loop import StepLoop
 
 _POLL_SECONDS = 0.05
 _START_TIMEOUT = 60.0
-"""Seconds to wait for the main process to start the same save. It may never do so if saves depend on a clock."""
+"""Seconds that a worker waits for the main process to start saving an expected checkpoint."""
 
 
 class _SaveLog:
-    """Publishes and receives the progress of the saves of one run."""
+    """Publishes and receives the events that report when a worker starts or finishes saving a Trainer checkpoint."""
 
     def __init__(self, bus: BusThread, loop: StepLoop) -> None:
         self._bus, self._job = bus, loop.job
@@ -50,7 +50,7 @@ class _SaveLog:
         self._bus.post(context.job, event)
 
     def has(self, save: str, *, finished: bool) -> bool:
-        """Return whether a worker has started the save or, with `finished`, has finished it."""
+        """Return whether any worker has started saving the given checkpoint or, with `finished`, has completed it."""
         with self._lock:
             return any(
                 event.save == save and event.finished == finished and not self._rolled_back(event)
@@ -73,7 +73,7 @@ class _SaveLog:
                 self._restores.append(event)
 
 
-class LeadSaves:
+class CoordinatedSaves:
     """Coordinates the workers so that one of them writes each checkpoint of a Trainer.
 
     Args:
@@ -87,12 +87,12 @@ class LeadSaves:
         self._saves_at_position = 0
         self._waits = True
 
-    def save(self, write: Callable[[], object], *, lead: bool) -> bool:
-        """Call `write` in one worker, and return whether this worker called it.
+    def save(self, write: Callable[[], object], *, is_main: bool) -> bool:
+        """Write a Trainer checkpoint on one worker by calling `write`, and return whether this worker wrote it.
 
         Args:
             write: Writes the checkpoint.
-            lead: Whether this worker writes when the workers cannot coordinate, for example outside the training loop.
+            is_main: Whether this worker writes if the workers cannot coordinate, such as outside the training loop.
         """
         session = self._session
         # A save inside an exception handler happens in this worker only.
@@ -101,12 +101,12 @@ class LeadSaves:
             if identity is not None:
                 self._log = self._log or _SaveLog(session.bus, session.loop)
                 return self._save_once(write, session, self._log, *identity)
-        if lead:
+        if is_main:
             write()
-        return lead
+        return is_main
 
     def _identify(self, loop: StepLoop) -> tuple[str, int] | None:
-        """Return the ID and step of the next save, which are equal in all workers, or None if there is no such ID."""
+        """Return the ID and step that identify the next checkpoint on all workers, or None if not between steps."""
         try:
             place = loop.position()
         except UsageError:  # The script is before the first step or inside a micro-batch.
@@ -122,7 +122,7 @@ class LeadSaves:
         log.discard_before(step)
         deadline = time.monotonic() + _START_TIMEOUT
         while not log.has(save, finished=True):
-            if session.lead == session.context.worker:
+            if session.main_worker == session.context.worker:
                 loop.report_busy()  # Heartbeats report that this worker is busy and is not waiting for other workers.
                 log.publish(save, step, finished=False)
                 write()
@@ -132,7 +132,7 @@ class LeadSaves:
                 break
             if time.monotonic() > deadline and not log.has(save, finished=False):
                 self._waits = False
-                script_misuse.tell(
+                script_misuse.warn_once(
                     "saves apart",
                     "the main process did not start a checkpoint that this worker expected, so checkpoint takeover is "
                     "now disabled. Save by steps or epochs instead of by time",
@@ -142,22 +142,24 @@ class LeadSaves:
         return False
 
 
-class BehindTheRing:
-    """When the run is over there is no bus to wait on; workers of the lead's node can still wait for what it saves."""
+class PostTrainingSaves:
+    """After training, makes the workers on the main process's node wait until it has saved the model."""
 
     def __init__(self, session: Session) -> None:
         context, world = session.context, session.loop.driver.state.world if session.loop else None
         members = world.members if world is not None and not context.alone else ()
-        self._lead = next((one.pid for one in members if (one.worker, one.node) == (session.lead, context.node)), 0)
+        self._main_pid = next(
+            (member.pid for member in members if (member.worker, member.node) == (session.main_worker, context.node)), 0
+        )
         self._run = f"{context.job}/{context.run}"
         self._counts: Counter[str] = Counter()
 
     def saved(self, path: str) -> None:
-        """This worker is past the call that saves there; returns when the lead is, too, or has ended."""
+        """Wait until the main process has finished saving the model to `path`, or has exited."""
         self._counts[path] += 1
         name = f"saved {path} {self._counts[path]}"
-        if self._lead == os.getpid():
+        if self._main_pid == os.getpid():
             with once_per_machine.once(name, self._run):
                 return
-        while self._lead and psutil.pid_exists(self._lead) and not once_per_machine.is_done(name, self._run):
+        while self._main_pid and psutil.pid_exists(self._main_pid) and not once_per_machine.is_done(name, self._run):
             time.sleep(_POLL_SECONDS)

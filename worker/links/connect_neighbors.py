@@ -31,11 +31,11 @@ HELLO_TIMEOUT = 10.0
 
 
 class WorldMoved(ReknitError):
-    """The membership has changed. Every operation that waits for peers of the old generation raises this error."""
+    """Raised when the set of workers changes while an operation is waiting for a peer."""
 
 
-class Neighbours:
-    """The links to the previous and the next worker. Both are None if this is the only worker.
+class Neighbors:
+    """A worker's connections to the previous and the next worker in the ring. Both are None for a single worker.
 
     Args:
         context: This worker's configuration.
@@ -80,7 +80,7 @@ class Neighbours:
             context.secret,
             self._send_failed,
             self._moved,
-            share_memory=context.lanes,
+            share_memory=context.shared_memory,
             tls=MutualTls.of(context),
         )
         self.previous = take_previous(
@@ -92,10 +92,10 @@ class Neighbours:
             moved=self._moved,
         )
         if self._moved():
-            raise WorldMoved("a newer world arrived while linking")
+            raise WorldMoved("the membership changed while connecting the ring")
 
     def drain(self) -> None:
-        """Wait until the kernel has accepted all frames, the link is aborted, or the membership changes."""
+        """Wait until all frames for the next worker are sent, the link is aborted, or the membership changes."""
         following = self.following
         while following is not None and not following.drain(POLL_INTERVAL):
             if following.aborted or self._moved():
@@ -107,13 +107,13 @@ class Neighbours:
             self.following.bye(step)
 
     def abort(self, before: int | None = None) -> None:
-        """Abort the links of generations earlier than `before`, or all links if it is None. Thread-safe."""
+        """Abort the ring connections of membership generations before `before`, or all if it is None. Thread-safe."""
         for link in (self.previous, self.following):
             if link is not None and (before is None or link.generation < before):
                 link.abort()
 
     def close(self) -> None:
-        """Close both links and release their resources."""
+        """Close the connections to the previous and the next worker in the ring."""
         for link in (self.previous, self.following):
             if link is not None:
                 link.close()
@@ -148,7 +148,7 @@ def link_next(
 
     def raise_if_cancelled() -> None:
         if moved():
-            raise WorldMoved("a newer world arrived while connecting")
+            raise WorldMoved("the membership changed while connecting")
 
     deadline = None
     while not moved():
@@ -175,7 +175,7 @@ def link_next(
             # The peer is overloaded or has just died. If it has died, the next attempt is refused.
             sock.close()
             if time.monotonic() > deadline:
-                raise LinkBroken("next", f"no answer to the hello within {HELLO_TIMEOUT:g} s", unmade=True) from error
+                raise LinkBroken("next", f"the handshake timed out after {HELLO_TIMEOUT:g} s", unmade=True) from error
             time.sleep(_RETRY_DELAY)
             continue
         except WorldMoved:
@@ -184,7 +184,7 @@ def link_next(
         finally:
             outgoing = offer.settle(taken=taken)
         return Link(sock, "next", greeting.generation, on_error, outgoing=outgoing)
-    raise WorldMoved("a newer world arrived while connecting")
+    raise WorldMoved("the membership changed while connecting")
 
 
 def _no_offer(_name: str) -> bytes:
@@ -214,9 +214,9 @@ class _HandshakeSocket:
             with contextlib.suppress(TimeoutError):
                 return self._sock.recv(count)
             if self._moved():
-                raise WorldMoved("a newer world arrived during the hello")
+                raise WorldMoved("the membership changed during the handshake")
             if time.monotonic() > self._deadline:
-                raise TimeoutError("no answer")
+                raise TimeoutError("the peer did not respond")
 
 
 def take_previous(
@@ -234,4 +234,4 @@ def take_previous(
         if arrived is not None:
             return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)
         wait(POLL_INTERVAL)  # The timeout covers a connection that arrives between the check and the wait.
-    raise WorldMoved("a newer world arrived while waiting for the previous worker")
+    raise WorldMoved("the membership changed while waiting for the previous worker")

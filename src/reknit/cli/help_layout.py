@@ -1,0 +1,99 @@
+"""Divides the commands of `reknit --help` and the options of `reknit run --help` into sections.
+
+typer's own help panels need its rich renderer, which is slow to import and truncates long flags at 80 columns. The
+context and formatter arguments are typed as `Any` because typer does not export their classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from typer.core import TyperCommand, TyperGroup
+
+from reknit.config.settings import GROUPS
+
+COMMAND_SECTIONS = {
+    "Training": ("run", "stop", "scale", "drain", "checkpoints"),
+    "Monitoring": ("status", "top", "dashboard", "alerts", "events"),
+    "Data": ("ledger", "shards"),
+    "Cluster": ("up", "down", "secure", "service"),
+    "Troubleshooting": ("doctor", "config", "debug"),
+}
+"""All commands of `reknit`, by help section. Each command has a module of the same name in `commands`."""
+
+OPTION_SECTIONS = {
+    "Common options": (
+        "nproc_per_node",
+        "nnodes",
+        "rdzv_endpoint",
+        "rdzv_id",
+        "standalone",
+        "module",
+        "max_restarts",
+        "job",
+        "ring",
+        "checkpoint_dir",
+        "checkpoint_every_steps",
+        "resume",
+    ),
+    "Ring mode": ("slots", "spares", "threads", "transport", "overlap", "shared_memory", "numerics", "verify_weights"),
+    "Checkpoints": (),
+    "Failure detection": ("stuck_after", "hang_alert_after", "gossip", "predict_failures", "allow_chaos"),
+    "Scaling and preemption": ("last_call", "autoscale", "discover", "discover_every", "preempt_url", "preempt_file"),
+    "Job": (),
+    "Node": (),
+    "Data cache": ("data_dir", "data_size", "data_copies"),
+    "Control plane": (),
+    "Security": ("secret_file", "encrypt_links", "trust_network"),
+    "Other torchrun options": (),
+}
+"""The help sections of `reknit run`, in order. A setting that is not listed goes into the section of its group."""
+
+_SECTION_OF_GROUP = {
+    "job": "Job",
+    "node": "Node",
+    "checkpoint": "Checkpoints",
+    "control": "Control plane",
+    "torchrun": "Other torchrun options",
+}
+
+
+class SectionedGroup(TyperGroup):
+    """The top-level command, whose help lists the commands by section."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the commands in `--help`, grouped into sections. Long summaries are wrapped, not truncated."""
+        width = max(map(len, self.list_commands(ctx)), default=0)
+        rows = {name: (name.ljust(width), (cmd.help or "").partition("\n")[0]) for name, cmd in self.commands.items()}
+        _write_sections(formatter, COMMAND_SECTIONS, rows)
+
+
+class SectionedCommand(TyperCommand):
+    """A command with a flag for each setting, whose help lists the flags by section."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments and options in `--help`, with the options grouped into sections."""
+        params = self.get_params(ctx)
+        rows = {str(param.name): row for param in params if (row := param.get_help_record(ctx))}
+        sections = {"Arguments": [str(param.name) for param in params if param.param_type_name == "argument"]}
+        sections |= {title: list(names) for title, names in OPTION_SECTIONS.items()}
+        listed = {name for names in sections.values() for name in names}
+        for name in rows:
+            if name not in listed:
+                sections.setdefault(_default_section(name), []).append(name)
+        _write_sections(formatter, sections, rows)
+
+
+def _default_section(name: str) -> str:
+    for group, title in _SECTION_OF_GROUP.items():
+        if name in GROUPS[group].__dataclass_fields__:
+            return title
+    return "Other options"
+
+
+def _write_sections(formatter: Any, sections: Mapping[str, Sequence[str]], rows: Mapping[str, tuple[str, str]]) -> None:
+    for title, names in sections.items():
+        if section_rows := [rows[name] for name in names if name in rows]:
+            with formatter.section(title):
+                formatter.write_dl(section_rows, col_max=26)

@@ -1,0 +1,53 @@
+"""Creates a temporary directory whose path is short enough for the Unix sockets of a run.
+
+A Unix socket path is limited to 107 bytes, and schedulers often give each job a long TMPDIR. In that case only reknit's
+and multiprocessing's sockets move elsewhere. The script's own temporary files still go to TMPDIR.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+
+from reknit.runtime.errors import UsageError
+
+_MAX_SOCKET_PATH = 107  # Maximum length of a socket path in bytes, excluding the terminating NUL.
+_PREFIX = "reknit-"
+_SUFFIX_LENGTH = len(f"/{_PREFIX}12345678/listener-12345678")
+"""The number of bytes that reknit and multiprocessing append to a directory's path to name a socket."""
+_FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - mkdtemp creates a private directory
+
+
+def make() -> str:
+    """Create a private temporary directory for Unix sockets, in TMPDIR if its path is short enough, and return it."""
+    tried: list[str] = []
+    for parent in dict.fromkeys((*_preferred(), *_FALLBACKS, os.environ.get("XDG_RUNTIME_DIR", ""))):
+        if not parent:
+            continue
+        if len(os.fsencode(parent)) + _SUFFIX_LENGTH > _MAX_SOCKET_PATH:
+            tried.append(f"{parent}: the path is too long for a socket")
+            continue
+        try:
+            return tempfile.mkdtemp(prefix=_PREFIX, dir=parent)
+        except OSError as error:
+            tried.append(f"{parent}: {error.strerror or error}")
+    raise UsageError(
+        f"failed to create a temporary directory ({'; '.join(tried)})",
+        hint=f"set TMPDIR to a writable directory with free space "
+        f"and a path of at most {_MAX_SOCKET_PATH - _SUFFIX_LENGTH} characters",
+    )
+
+
+def check() -> str:
+    """Check that a temporary directory for Unix sockets can be created, and return its parent directory."""
+    created = Path(make())
+    created.rmdir()
+    return str(created.parent)
+
+
+def _preferred() -> tuple[str, ...]:
+    try:
+        return (os.path.abspath(tempfile.gettempdir()),)  # noqa: PTH100 - must not resolve symbolic links
+    except OSError:  # No candidate is writable. `make` reports the reasons.
+        return (os.environ.get("TMPDIR", ""),)
